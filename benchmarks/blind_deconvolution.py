@@ -14,7 +14,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from timing import interleaved, report
+from timing import interleaved, profile, report
 
 import fallline as fl
 from fallline.recovery import Convolutions, Pair
@@ -77,6 +77,7 @@ def main() -> None:
     ):
         rows = {f"{words}, ms": each[floor], "a step, ms": each[name], "ratio": each[name] / each[floor]}
         report(f"blind deconvolution, {name}", rows, f"ratio at most {limit}")
+        profile(name, runs[name])
 
 
 if __name__ == "__main__":

@@ -10,15 +10,15 @@ Run it in one thread, as with `taskset -c 0`: the arrays are too small to share.
 
 from __future__ import annotations
 
-import functools
 import math
+import time
 from collections.abc import Callable
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-from timing import interleaved, report
+from timing import interleaved, profile, report
 
 import fallline as fl
 
@@ -39,15 +39,15 @@ def ours(dtype: Any) -> fl.Solution:
     return jax.block_until_ready(found.value)
 
 
-@functools.partial(jax.jit, static_argnames="values")
-def floor(keys: Any, values: bool) -> Any:
-    """The normal numbers of all steps, added up; with the objective's values at them, if asked."""
+@jax.jit
+def floor(keys: Any) -> Any:
+    """The normal numbers of all steps, added up. They are drawn as long vectors, which is fastest."""
+    size = PARTICLES * DIMENSIONS
 
     def step(k: Any, total: Any) -> Any:
-        drawn = jax.vmap(lambda key: jax.random.normal(jax.random.fold_in(key, k), (PARTICLES, DIMENSIONS)))(keys)
-        return total + drawn + (rastrigin(drawn)[..., None] if values else 0)
+        return total + jax.vmap(lambda key: jax.random.normal(jax.random.fold_in(key, k), (size,)))(keys)
 
-    return jax.lax.fori_loop(0, STEPS, step, jnp.zeros((RUNS, PARTICLES, DIMENSIONS)))
+    return jax.lax.fori_loop(0, STEPS, step, jnp.zeros((RUNS, size)))
 
 
 def theirs() -> Callable[[], Any] | None:
@@ -77,25 +77,26 @@ def main() -> None:
     keys = jax.vmap(jax.random.key)(jnp.arange(RUNS))
     runs: dict[str, Callable[[], Any]] = {
         "ours": lambda: ours(np.float32),
-        "numbers": lambda: jax.block_until_ready(floor(keys, False)),
-        "values": lambda: jax.block_until_ready(floor(keys, True)),
+        "numbers": lambda: jax.block_until_ready(floor(keys)),
     }
     if (peer := theirs()) is not None:
         runs["cbx"] = peer
-    times = interleaved(runs, rounds=5, warm=1, pick=min)
+    times = interleaved(runs, rounds=5, warm=1, pick=min, clock=time.process_time)
     with jax.enable_x64(True):
-        wide = interleaved({"ours": lambda: ours(np.float64)}, rounds=3, warm=1, pick=min)["ours"]
+        wide = interleaved({"ours": lambda: ours(np.float64)}, rounds=3, warm=1, pick=min, clock=time.process_time)[
+            "ours"
+        ]
     rows: dict[str, Any] = {
         "fallline, s": times["ours"],
         "fallline in 64 bits, s": wide,
         "its normal numbers alone, s": times["numbers"],
-        "numbers and values of the function, s": times["values"],
-        "ratio to numbers and values": times["ours"] / times["values"],
+        "ratio to them": times["ours"] / times["numbers"],
     }
     if "cbx" in times:
         rows |= {"cbx, s": times["cbx"], "times faster": times["cbx"] / times["ours"]}
     title = f"{RUNS} runs of {STEPS} steps, {PARTICLES} particles in {DIMENSIONS} dimensions"
-    report(title, rows, "4 times faster than cbx, 1.4 times numbers and values")
+    report(title, rows, "4 times faster than cbx, 1.4 times its normal numbers")
+    profile("the runs", runs["ours"])
 
 
 if __name__ == "__main__":

@@ -4,7 +4,7 @@ Networks with one, two and three hidden layers of four units are trained by Adam
 weight decay, then finished by `polish`. No "minimum" may have a lower value within the distance that its certificate
 states: many descents, from random points at that distance, are kept within it and look for one.
 
-Beside them, what the Hessian alone says, as any library computes it: a minimum where all of its eigenvalues are
+Beside them, what the Hessian alone says, by `curvlinops` if it is there: a minimum where all its eigenvalues are
 positive. On a kink it says so of points from which the loss still falls, and calls minima saddles.
 
 Then the time of a verdict against that of its dense Hessian, and the time of `polish` on a network with 97 weights.
@@ -14,6 +14,7 @@ Then the time of a verdict against that of its dense Hessian, and the time of `p
 from __future__ import annotations
 
 import functools
+import importlib.util
 import sys
 import time
 from collections import Counter
@@ -99,9 +100,26 @@ def least_curvature(layers: Any, data: Any) -> Array:
     return values[0] / values[-1]
 
 
+def by_curvlinops(layers: Any, data: Any) -> float:
+    """The same number from the same network in PyTorch."""
+    import torch
+    from curvlinops import HessianLinearOperator
+
+    modules = []
+    for layer in layers:
+        linear = torch.nn.Linear(*layer["w"].shape, dtype=torch.float64)
+        linear.weight.data, linear.bias.data = (torch.tensor(np.array(layer[name]).T.copy()) for name in "wb")
+        modules += [linear, torch.nn.ReLU()]
+    model, batch = torch.nn.Sequential(*modules[:-1]), (torch.tensor(data[0]), torch.tensor(data[1])[:, None])
+    hessian = HessianLinearOperator(model, torch.nn.MSELoss(), list(model.parameters()), [batch])
+    values = torch.linalg.eigvalsh(hessian @ torch.eye(hessian.shape[0], dtype=torch.float64)) / 2 + data[2]
+    return float(values[0] / values[-1])
+
+
 def verdicts(count: int) -> None:
     x, y = standard_data()
     found, alone = Counter[str](), Counter[str]()
+    curvature = by_curvlinops if importlib.util.find_spec("curvlinops") else least_curvature
     wrong, lower, largest = 0, 0, 0.0
     for number in range(count):
         random = np.random.default_rng(number)
@@ -114,10 +132,10 @@ def verdicts(count: int) -> None:
         found[str(verdict.verdict)] += 1
         still = float(loss(stopped, data)) - float(polished.value)
         alone["where Adam stopped: minimum, but the loss still falls"] += bool(
-            least_curvature(stopped, data) > 0 and still > 1e-9
+            curvature(stopped, data) > 0 and still > 1e-9
         )
         if verdict.is_minimum:
-            alone["at a certified minimum: saddle"] += bool(least_curvature(polished.x, data) < -1e-9)
+            alone["at a certified minimum: saddle"] += bool(curvature(polished.x, data) < -1e-9)
             radius = float(verdict.smooth_radius or 1e-3)
             least = float(lowest_within(polished.x, data, radius, jax.random.key(number)))
             fall = verdict.value - least
@@ -133,6 +151,7 @@ def verdicts(count: int) -> None:
             "minima with a lower value within their distance": wrong,
             "largest such fall": largest,
             "stops of Adam that polish lowered": lower,
+            "the Hessian is from": "JAX" if curvature is least_curvature else "curvlinops",
             **{f"Hessian alone, {name}": number for name, number in alone.items()},
         },
         limit="no such minimum",

@@ -96,8 +96,12 @@ def main() -> None:
         cost = problem(name)
         ours = {"ours": lambda cost=cost: jax.block_until_ready(sinkhorn_newton_sparse(cost=cost).u)}
         compare(f"{name}, to {TOLERANCE:g}", name, ours, {"regot": options.regot}, 5)
-        if name == "random 500":  # thousands of steps
+        if name.endswith(" 500"):  # thousands of steps
             compare(f"{name}, to {TOLERANCE:g}", name, ours, {"ott": options.ott}, 1)
+    for n in (250, 500, 1000, 2000):
+        plan = sinkhorn_newton_sparse(cost=problem(f"clouds {n}"))
+        work = {"Newton steps at the last η": int(plan.newton_steps), "products with the plan": int(plan.products)}
+        timing.report(f"passes, {n} points", work | {"marginal error": float(plan.marginal_error)}, "no growth")
 
 
 if __name__ == "__main__":

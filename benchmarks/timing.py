@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import collections
 import json
 import statistics
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 
@@ -39,6 +42,27 @@ def report(title: str, rows: dict[str, Any], limit: str = "") -> None:
     for name, value in rows.items():
         print(f"  {name:44s} {value:.4g}" if isinstance(value, float) else f"  {name:44s} {value}")
     print(json.dumps({"benchmark": title, **rows}))
+
+
+def profile(title: str, run: Callable[[], Any], most: int = 8) -> None:
+    """Print the operations of XLA on which a compiled run spends most, in percent of all of them."""
+    import jax
+
+    with tempfile.TemporaryDirectory() as folder:
+        with jax.profiler.trace(folder):
+            run()
+        trace = jax.profiler.ProfileData.from_file(str(next(Path(folder).rglob("*.xplane.pb"))))
+    spent = collections.Counter[str]()
+    for line in (line for plane in trace.planes for line in plane.lines):
+        around = []  # loops and conditions, whose own time is what their bodies leave
+        for event in sorted(line.events, key=lambda event: event.start_ns):
+            if "hlo_op" in dict(event.stats):
+                around = [(name, end) for name, end in around if end > event.start_ns]
+                if around:
+                    spent[around[-1][0]] -= event.duration_ns
+                around.append((event.name.partition(".")[0], event.end_ns))
+                spent[around[-1][0]] += event.duration_ns
+    report(f"profile: {title}", {name: round(100 * ns / spent.total()) for name, ns in spent.most_common(most)})
 
 
 def serve(run: Callable[[], Any]) -> None:

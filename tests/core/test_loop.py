@@ -10,6 +10,7 @@ import optax
 import pytest
 
 import fallline as fl
+from fallline.core.setup import check_key
 
 A = np.array([1.0, 2.0, 0.5], np.float32)
 START = np.array([0.3, -1.7, 2.0], np.float32)
@@ -834,3 +835,8 @@ def test_a_loop_that_has_no_gradient_is_named():
 
     with pytest.raises(fl.InputError, match=r"problem: got .* with a while_loop; expected .*lax\.scan"):
         fl.minimize(decayed, np.ones(2, np.float32), fl.optimizer(optax.sgd, learning_rate=0.1))
+
+
+def test_seeds_that_differ_in_their_high_half_differ(x32):
+    ends = {float(jax.random.normal(check_key(seed, "this"))) for seed in (1, 1 + 2**32, 1 + 2**62, 1 - 2**32)}
+    assert len(ends) == 4

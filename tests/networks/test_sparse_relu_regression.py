@@ -64,3 +64,9 @@ def test_a_start_without_biases_is_refused():
     start = eqx.nn.MLP(2, 1, 3, 1, use_bias=False, key=jax.random.key(0))
     with pytest.raises(fl.InputError, match="^start: got a layer without a bias"):
         sparse_relu(jnp.ones((9, 2)), jnp.ones(9), start=start)
+
+
+def test_the_rate_says_how_many_weights_are_tried():
+    fit = sparse_relu(X, np.abs(X[:, 0]), start=architecture(200, [1], [1]), starts=1, steps=1000)
+    assert [count for count, _ in fit.tried] == [31, 62, 124, 248]  # 200^(1/3) ln 200 = 30.98
+    assert fit.nonzeros <= 248 and fit.error < 0.02

@@ -4,6 +4,7 @@ import jax
 import numpy as np
 
 from fallline.parts.unit_response import strongest_unit, unit_response
+from fallline.parts.units import Outgoing, unit_potentials
 
 
 def test_the_strongest_of_all_directions_in_the_plane_is_found():
@@ -16,3 +17,11 @@ def test_the_strongest_of_all_directions_in_the_plane_is_found():
         unit, strength = jax.jit(strongest_unit)(x, r, rng.standard_normal((30, 2)))
         np.testing.assert_allclose(unit_response(x, r, unit[None])[0], strength)
     np.testing.assert_allclose(abs(strength), np.abs(responses).max(), rtol=1e-4)
+
+
+def test_the_rate_of_birth_and_death_is_the_response_of_a_unit():
+    x, y, units, c = map(np.random.default_rng(0).standard_normal, [(12, 2), 12, (5, 2), 5])
+    hidden = np.maximum(x @ units.T, 0)
+    gradient = jax.grad(lambda c: ((hidden @ c - y) ** 2).sum() / 2)(c)
+    expected = 5 * c * unit_response(x, hidden @ c - y, units)
+    np.testing.assert_allclose(unit_potentials(c, gradient, Outgoing(0)), expected, rtol=1e-5)

@@ -41,7 +41,7 @@ def at(problem, x):
 # --- all that are functions (the others: test_measured.py) ------------------------------------------
 
 MEASURED = ("coded-diffraction", "color-transfer", "land-cover", "missing-entries", "phase-retrieval", "shares")
-FUNCTIONS = [name for name in PROBLEMS if name not in (*MEASURED, "clients", "digits-on-workers")]
+FUNCTIONS = [name for name in PROBLEMS if name not in (*MEASURED, "clients", "forecast", "digits-on-workers")]
 
 
 @pytest.mark.parametrize("name", FUNCTIONS)

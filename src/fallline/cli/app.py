@@ -80,7 +80,7 @@ def print_json(content: Any) -> int:
 def print_measured(measured: Any) -> None:
     """Print what a problem reports about a point, such as an error or an accuracy, one value on each line."""
     for name, value in measured.items():
-        print(f"{name}: {value:.6g}")
+        print(f"{name}: {value}" if isinstance(value, str) else f"{name}: {value:.6g}")
 
 
 def wrap(text: str, first: str, rest: str) -> str:

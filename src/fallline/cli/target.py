@@ -58,7 +58,7 @@ class Target:
     begin: Any  # a point, a function of a key, or None
     description: str
     answer: str
-    measure: Callable[[PyTree], Mapping[str, float]]
+    measure: Callable[[PyTree], Mapping[str, float | str]]
     draw: Callable[[PyTree], Mapping[str, Any]]
     view: Callable[[PyTree, PyTree], Mapping[str, Any]] | None = None
     solver: Solver | None = None

@@ -18,6 +18,7 @@ from .errors import InputError
 
 __all__ = [
     "as_arrays",
+    "as_float64",
     "as_floats",
     "check_finite",
     "check_no_nan",
@@ -103,6 +104,20 @@ def as_floats(
     if finite:
         check_finite(argument, array)
     return in_run_precision(array)
+
+
+def as_float64(argument: str, value: Any, expected: str, *, ndim: int | None = None) -> np.ndarray:
+    """Finite real data as NumPy's float64, for work on the host. Arguments and errors are those of `as_floats`."""
+    try:
+        array = np.asarray(value)
+    except (ValueError, TypeError):  # rows of different lengths, or a tracer
+        raise InputError(argument, trees.describe(value), expected) from None
+    if array.dtype.kind not in "biuf" or not array.size or ndim not in (None, array.ndim):
+        raise InputError(argument, trees.describe(array if array.ndim else value), expected)
+    if not np.isfinite(array).all():
+        place = np.argwhere(~np.isfinite(np.atleast_1d(array)))[0]
+        raise InputError(argument, f"{np.atleast_1d(array)[*place]} at {place.tolist()}", "finite numbers")
+    return array.astype(np.float64)
 
 
 def check_no_nan(name: str, tree: PyTree) -> None:

@@ -268,6 +268,8 @@ class _Run:
             if step and self.steps:
                 snapshot = _to_host(self._begin(saved)[0]) if snapshot is None else snapshot
                 carry, step = self._before_loss(snapshot, step)
+            elif carry.state.batch_value is not None:  # a first step that did not count has moved the point
+                carry = self._begin(saved)[0]
             measures, aux, more = self._finish(carry.state)
             account.append(more)
             cause = self._cause(carry, step)

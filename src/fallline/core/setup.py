@@ -22,7 +22,7 @@ from .stopping import StoppingRule
 __all__ = ["Setup", "check_key", "prepare", "state_shapes"]
 
 _MOST_STEPS = 2**31 - 1
-_SMALL_POINT, _SMALL = 16, 100_000  # numbers in a point, and in point and data, with which a run takes milliseconds
+_SMALL = 100_000  # numbers in point and data with which a run takes milliseconds
 
 
 @dataclasses.dataclass(frozen=True)
@@ -97,7 +97,7 @@ def prepare(
     names = tuple(rule.describe() for rule in rules)
     inside = is_traced((x, bound, solver, settings)) or is_inside_jit()
     size, data = (sum(map(np.size, jax.tree.leaves(tree))) for tree in (x, bound))
-    is_small = size <= _SMALL_POINT and size + data <= _SMALL
+    is_small = size <= solver.small_point and size + data <= _SMALL
     quickly = solver.takes_few_steps and is_small
     plan = Plan(tuple(record), random, inside, record_each_step=every == 1, compile_quickly=quickly)
     setup = Setup(bound, solver, settings, plan, x, rebuild, int(steps), names)
@@ -115,7 +115,10 @@ def check_key(key: Any, who: str) -> Any:
     if isinstance(key, int | np.integer) and not isinstance(key, bool):
         if not -(2**63) <= key < 2**63:
             raise InputError("key", key, "a seed that fits in 64 bits")
-        return jax.random.key(int(key))
+        if -(2**31) <= key < 2**32:
+            return jax.random.key(int(key))
+        high, low = divmod(int(key) % 2**64, 2**32)  # with numbers of 32 bits JAX would drop the high half
+        return jax.random.fold_in(jax.random.key(low), high)
     expected = "one key of jax.random or an integer seed"
     if not isinstance(key, jax.Array):
         raise InputError("key", type(key).__name__, expected)

@@ -77,12 +77,13 @@ class Solver(eqx.Module):
     """A method. Numbers among its fields are arguments of the compiled code: changing one never recompiles.
 
     `needs` names the oracles that it calls; `random` says whether it draws random numbers; `takes_few_steps` says that
-    runs on small problems are so short that compiling takes longer than computing.
+    runs with at most `small_point` unknowns are so short that compiling takes longer than computing.
     """
 
     needs: ClassVar[frozenset[str]] = frozenset({"gradient"})
     random: ClassVar[bool] = False
     takes_few_steps: ClassVar[bool] = False
+    small_point: ClassVar[int] = 16
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> Any:
         """The state at the starting point `x`."""

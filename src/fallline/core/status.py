@@ -34,8 +34,8 @@ _ADVICE = {
     Ending.STALLED: "value and gradient norm stayed exactly the same for 100 steps: the floating-point precision does "
     "not allow further progress",
     Ending.INTERRUPTED: "stopped by the user; the solution holds the point reached",
-    Ending.POOR_FIT: "the method finished, but its answer does not explain the data. Check the units of the data, what "
-    "the loss expects (intensities are squared magnitudes) and the rank; raise `noise` for noisier data",
+    Ending.POOR_FIT: "the method finished, but its answer does not explain the data. Check the units of the data, and "
+    "that the model suits them. If the method has an option `noise`, raise it for noisier data",
     Ending.UNCERTIFIED: "the method finished, but this is not proved to be a minimum; `certificate` has the evidence",
     Ending.INFEASIBLE: "no point that meets the constraints was found; another start may find one, if there is one",
 }

@@ -17,6 +17,7 @@ __all__ = [
     "health_insurance",
     "indian_pines",
     "indian_pines_survey",
+    "nile",
     "photograph",
 ]
 
@@ -75,6 +76,21 @@ def health_insurance() -> tuple[Float[np.ndarray, "20190 9"], Float[np.ndarray, 
         raise InputError("data", "the RAND data without statsmodels", "pip install 'fallline[data]'") from None
     data: Any = randhie.load_pandas()
     return np.asarray(data.exog, np.float64), np.asarray(data.endog, np.float64)
+
+
+def nile() -> Float[np.ndarray, " 100"]:
+    """The yearly flow of the Nile at Aswan from 1871 to 1970, in 10⁸ m³.
+
+    **Source:** G. W. Cobb, *The Problem of the Nile*, Biometrika 65 (1978), as statsmodels carries it.
+
+    **Raises:** `InputError` if statsmodels is not installed.
+    """
+    try:
+        from statsmodels.datasets import nile
+    except ImportError:
+        raise InputError("data", "the Nile without statsmodels", "pip install 'fallline[data]'") from None
+    data: Any = nile.load_pandas()
+    return np.array(data.data["volume"], np.float64)
 
 
 @functools.cache

@@ -166,8 +166,6 @@ def train(
         options["callback"] = lambda seen: callback(dataclasses.replace(seen, point=lambda: rebuild(seen.point())))
     posed, start, solver = method.prepared(problem, x, rounds) if isinstance(method, Method) else (problem, x, method)
     run = minimize(posed, start, solver, steps=rounds, key=key, every=options.pop("every", 10), **options)
-    if not is_finite(run.state.x):  # a reply in the very first round was not finite, and nobody left it out
-        run = dataclasses.replace(run, state=dataclasses.replace(run.state, x=start))
     answer = Answer(run.state.x, None, run.state)
     if isinstance(solver, Method):
         solver = with_array_numbers(solver, trees.real_dtype(x))

@@ -103,6 +103,7 @@ class Polish(Solver):
 
     needs: ClassVar[frozenset[str]] = frozenset({"gradient", "hvp"})
     takes_few_steps: ClassVar[bool] = True
+    small_point: ClassVar[int] = 200
 
     tolerance: Any = 0.0
 

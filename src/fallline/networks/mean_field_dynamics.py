@@ -47,11 +47,12 @@ from ..core.setup import check_key
 from ..parts.dense import DenseNetwork, as_network
 from ..parts.layers import dense_layers
 from ..parts.sampling import key_of
+from ..parts.unit_response import best_unit, unit_response
 from ..parts.units import Outgoing, axes_like, check_axes, count_units, unit_potentials
 
 __all__ = ["UnitPotential", "mean_field_sgd", "unit_potential"]
 
-_STARTS, _STEPS = 64, 200  # of the search for a unit
+_STARTS = 64  # of the search for a unit
 
 
 # ---- a further unit --------------------------------------------------------------------------------
@@ -124,41 +125,19 @@ def _search(layers: DenseNetwork, rows: Array, targets: Array, key: Array) -> tu
     center, spread = jnp.mean(before, 0), jnp.std(before, 0)
     spread = jnp.where(jnp.ptp(before, 0) > 0, spread, jnp.inf)  # a constant input gets the weight 0
     inputs = jnp.column_stack([(before - center) / spread, jnp.ones(len(rows))])
-    units = _climb(inputs, relative, jax.random.normal(key, (_STARTS, inputs.shape[1]), inputs.dtype))
-    gains, outgoing = _gains(inputs, relative, units)
-    best = jnp.argmax(gains)
-    weights = units[best, :-1] / spread
+    starts = jax.random.normal(key, (_STARTS, inputs.shape[1]), inputs.dtype)
+    unit = best_unit(lambda units: _gains(inputs, relative, units)[0], starts)
+    (gain,), (outgoing,) = _gains(inputs, relative, unit[None])
+    weights = unit[:-1] / spread
     error = jnp.where(size > 0, size**2 / jnp.sum((targets - jnp.mean(targets, 0)) ** 2), 0)
-    return gains[best], error, weights, units[best, -1] - weights @ center, size * outgoing[best], potentials
+    return gain, error, weights, unit[-1] - weights @ center, size * outgoing, potentials
 
 
 def _gains(inputs: Array, residuals: Array, units: Array) -> tuple[Float[Array, " m"], Float[Array, "m outputs"]]:
     """(E r φ)²/E φ², by which each unit lowers the squared error, and the best outgoing weights −E r φ/E φ²."""
-    responses = jax.nn.relu(inputs @ units.T)
-    products, squares = responses.T @ residuals, jnp.sum(responses**2, 0)
+    products, squares = unit_response(inputs, residuals.T, units).T, jnp.sum(jax.nn.relu(inputs @ units.T) ** 2, 0)
     outgoing = -products / jnp.where(squares > 0, squares, 1)[:, None]
     return -jnp.sum(outgoing * products, 1), outgoing
-
-
-def _climb(inputs: Array, residuals: Array, units: Float[Array, "m d"]) -> Float[Array, "m d"]:
-    """The best units on the paths of an ascent of the gains on the sphere, with steps from 1 down to 1e-3."""
-
-    def directed(units: Array) -> Array:
-        sizes = jnp.linalg.norm(units, axis=1, keepdims=True)
-        return units / jnp.where(sizes > 0, sizes, 1)
-
-    def gain(units: Array) -> tuple[Array, Array]:
-        gains, _ = _gains(inputs, residuals, units)
-        return jnp.sum(gains), gains
-
-    def step(i: Array, carry: tuple[Array, Array, Array]) -> tuple[Array, Array, Array]:
-        units, best, most = carry
-        slopes, gains = jax.grad(gain, has_aux=True)(units)
-        best, most = jnp.where((gains > most)[:, None], units, best), jnp.maximum(gains, most)
-        return directed(units + 1e-3 ** (i / _STEPS) * directed(slopes)), best, most
-
-    units = directed(units)
-    return jax.lax.fori_loop(0, _STEPS, step, (units, units, jnp.zeros_like(units[:, 0])))[1]
 
 
 # ---- plain and noisy SGD ---------------------------------------------------------------------------

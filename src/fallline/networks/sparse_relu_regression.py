@@ -21,7 +21,7 @@ Guarantee: none for the training. If it finds the minimum, the mean squared erro
 that are compositions, where φ_n does not depend on the number of inputs, only on how many each component uses.
 
 Departures: columns are scaled to [0, 1] and targets to variance 1 first, since weights within ±1 limit what the network
-can reach. The returned model has this undone. The depth of `architecture` is for proofs; start with two hidden layers.
+can reach. The returned model has this undone. The depth of `architecture` is for proofs: two hidden layers are taken.
 
 Use it where few inputs matter and there are some thousand examples at most. Try kernel ridge regression too: it is
 often better for smooth functions.
@@ -47,12 +47,14 @@ from ..core.errors import InputError, check_count
 from ..core.inputs import as_floats
 from ..core.setup import check_key
 from ..parts.dense import DenseNetwork, as_network, dense_network, model_named
+from ..parts.generators import generator
 from ..parts.layers import dense_layers, has_biases, with_layers
 from ..parts.selection import largest_of_all
 
 __all__ = ["Architecture", "SparseRegression", "architecture", "composition_rate", "sparse_relu"]
 
-_HIDDEN = (40, 40)
+_WIDTH = 40  # of the two hidden layers
+_CONSTANTS = (1, 2, 4, 8)  # the theorem leaves the factor of its number of weights open: these are tried
 _SHARES = (1.0, 0.3, 0.1, 0.05)  # of the weights, tried where `nonzeros` is not given
 _RATE = 5e-3
 _ROWS = 512  # examples in a step
@@ -145,7 +147,8 @@ def sparse_relu(
     - `X`, `y`: an array with one example in each row, and one number for each.
     - `start`: a network to begin with, which says how many layers and units there are: an Equinox or Flax NNX model, or
       a list of `(weights, bias)`. One that fits no better than the mean only gives its sizes. By default two hidden
-      layers of 40 units.
+      layers of 40 units. Or what `architecture` returns: then the layers have at least its width, and 1, 2, 4 and 8
+      times its nonzero weights are tried.
     - `nonzeros`: s. By default 100, 30, 10 and 5% of the weights are tried on a fifth of the examples.
     - `starts`: trainings for each s, from different weights; `steps` of each.
     - `key`: a key of `jax.random`, or a seed.
@@ -158,12 +161,14 @@ def sparse_relu(
         raise InputError("y", trees.describe(values), f"one number for each of the {len(rows)} rows of X, at least 5")
     check_count("starts", starts, 1)
     check_count("steps", steps, 1)
-    given = None if start is None else _given(start, rows)
+    rule = start if isinstance(start, Architecture) else None
+    given = None if start is None or rule else _given(start, rows)
+    width = max(_WIDTH, rule.width) if rule else _WIDTH
     low, mean = rows.min(0), values.mean()
     span, deviation = np.ptp(rows, axis=0), values.std()
     span, deviation = np.where(span > 0, span, 1), deviation if deviation > 0 else 1.0
     keys = jax.random.split(check_key(key, "sparse_relu"), starts + 1)
-    sizes = (rows.shape[1], *_HIDDEN, 1) if given is None else _sizes(given)
+    sizes = (rows.shape[1], width, width, 1) if given is None else _sizes(given)
     networks = [_random(k, sizes) for k in keys[1:]]
     if given is not None:
         network = _in_units(given, span, low, 1 / deviation, -mean / deviation)
@@ -177,9 +182,10 @@ def sparse_relu(
         check_count("nonzeros", nonzeros, 1)
         if nonzeros > total:
             raise InputError("nonzeros", nonzeros, f"at most {total}, the number of weights")
-    counts = sorted({max(1, round(share * total)) for share in _SHARES}) if nonzeros is None else [nonzeros]
+    wanted = [c * rule.nonzeros for c in _CONSTANTS] if rule else [round(share * total) for share in _SHARES]
+    counts = sorted({min(max(1, count), total) for count in wanted}) if nonzeros is None else [nonzeros]
 
-    order = np.random.default_rng(np.asarray(jax.random.key_data(keys[0])).tolist()).permutation(len(rows))
+    order = generator(keys[0], "sparse_relu").permutation(len(rows))
     held, used = np.split(order, [len(rows) // 5])
     inputs, targets = (rows - low) / span, (values - mean) / deviation
     many = jax.tree.map(lambda *a: jnp.stack(a), *(network for _ in counts for network in networks))

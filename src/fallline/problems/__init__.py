@@ -12,6 +12,7 @@ from .coded_diffraction import coded_diffraction
 from .color_transfer import color_transfer
 from .digits import as_image, leading_pattern
 from .digits_on_workers import digits_on_workers
+from .forecast import forecast
 from .gaussian_phase_retrieval import gaussian_phase_retrieval
 from .instance import Images, Instance
 from .land_cover import land_cover
@@ -31,6 +32,7 @@ __all__ = [
     "clients",
     "coded_diffraction",
     "digits_on_workers",
+    "forecast",
     "instance",
     "land_cover",
     "leading_pattern",
@@ -53,6 +55,7 @@ PROBLEMS: dict[str, Callable[..., Instance]] = {
     "clients": clients,
     "coded-diffraction": coded_diffraction,
     "digits-on-workers": digits_on_workers,
+    "forecast": forecast,
     "land-cover": land_cover,
     "linear-autoencoder": linear_autoencoder,
     "gaussian-phase-retrieval": gaussian_phase_retrieval,

@@ -7,7 +7,6 @@ for a network with 64 hidden ReLUs. Its inputs are (row − center)/scale; both 
 
 from __future__ import annotations
 
-import dataclasses
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +24,7 @@ from ..data.classes import watches
 from ..data.table import read_table
 from ..federated.clients import Clients, hold_out
 from ..federated.fed_speed import fed_speed
-from .instance import Instance, real
+from .instance import Instance, overruled, real
 
 __all__ = ["clients"]
 
@@ -71,8 +70,7 @@ def clients(data: str | None = None, client: str = "client", label: str = "label
         if not solution.status.converged or right > guessed + 2 * np.sqrt(guessed * (1 - guessed) / len(tested)):
             return solution
         cause = f"{right:.0%} of the held-out rows are right, and {guessed:.0%} by one class for all"
-        status = dataclasses.replace(solution.status, code=np.int32(Ending.POOR_FIT), cause=cause)
-        return dataclasses.replace(solution, status=status)
+        return overruled(solution, Ending.POOR_FIT, cause)
 
     source = "ten people's watches" if data is None else Path(data).name
     return Instance(

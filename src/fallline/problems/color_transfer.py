@@ -13,7 +13,6 @@ for the idea; `transport.sinkhorn_newton_sparse` finds the potentials.
 
 from __future__ import annotations
 
-import dataclasses
 from pathlib import Path
 from typing import Any, ClassVar, NamedTuple
 
@@ -27,12 +26,12 @@ from ..core.errors import check_count, check_positive
 from ..core.problem import Problem
 from ..core.solution import Solution
 from ..core.solver import Solver, State, evaluate
-from ..core.status import Ending, Status
+from ..core.status import Ending
 from ..core.stopping import StoppingRule
 from ..data.files import read_colors
 from ..data.packaged import colored_photograph
 from ..transport import Plan, costs, sinkhorn_newton_sparse
-from .instance import Images, Instance, real
+from .instance import Images, Instance, overruled, real
 
 __all__ = ["Palette", "color_transfer"]
 
@@ -144,9 +143,8 @@ def color_transfer(data: str | None = None, like: str | None = None, levels: int
     def judge(solution: Solution) -> Solution:
         off = float(jnp.sum(jnp.abs(problem.gradient(jnp.asarray(solution.x))))) / 2
         if solution.status.converged and not off <= _ERROR:
-            cause, old = f"{off:.1%} of the pixels have a color that the other photograph lacks", solution.status
-            status = Status(np.int32(Ending.UNCERTIFIED), old.step, old.test, old.tests, old.solver, cause)
-            return dataclasses.replace(solution, status=status)
+            cause = f"{off:.1%} of the pixels have a color that the other photograph lacks"
+            return overruled(solution, Ending.UNCERTIFIED, cause)
         return solution
 
     names = ["china.jpg" if data is None else Path(data).name, "flower.jpg" if like is None else Path(like).name]

@@ -13,9 +13,10 @@ from jaxtyping import Array, Float, Int, PyTree
 from ..core.problem import Problem
 from ..core.solution import Solution
 from ..core.solver import Solver
+from ..core.status import Ending
 from ..core.stopping import StoppingRule
 
-__all__ = ["Classes", "Images", "Instance", "real"]
+__all__ = ["Classes", "Fan", "Images", "Instance", "overruled", "real"]
 
 
 class Classes(NamedTuple):
@@ -25,7 +26,15 @@ class Classes(NamedTuple):
     names: tuple[str, ...]
 
 
-Images = Mapping[str, Float[np.ndarray, "height width"] | Classes]
+class Fan(NamedTuple):
+    """A series, the medians of its next steps, and by name the lower and upper ends of intervals around them."""
+
+    record: Float[np.ndarray, " n"]
+    medians: Float[np.ndarray, " steps"]
+    intervals: Mapping[str, tuple[Any, Any]]
+
+
+Images = Mapping[str, Float[np.ndarray, "height width"] | Classes | Fan]
 
 
 def _nothing(x: PyTree) -> dict[str, Any]:
@@ -45,7 +54,7 @@ class Instance:
     - `start`: `key -> x0`, a starting point in JAX's default precision.
     - `description`: the objective and the data in a sentence or two.
     - `answer`: what is known about the solution, in words.
-    - `measure`: `x -> {name: number}`, for example the distance from the solution, or an accuracy.
+    - `measure`: `x -> {name: number or words}`, for example the distance from the solution, or an accuracy.
     - `draw`: `direction -> {title: image}`, if directions can be shown as images; empty otherwise.
     - `view`: `(start, x) -> {title: image}`, if points can be shown as images.
     - `solver`, `stop`: the default method and stopping rule.
@@ -56,12 +65,18 @@ class Instance:
     start: Callable[[Array], PyTree]
     description: str
     answer: str
-    measure: Callable[[PyTree], Mapping[str, float]] = _nothing
+    measure: Callable[[PyTree], Mapping[str, float | str]] = _nothing
     draw: Callable[[PyTree], Images] = _nothing
     view: Callable[[PyTree, PyTree], Images] | None = None
     solver: Solver | None = None
     stop: StoppingRule | None = None
     judge: Callable[[Solution], Solution] = _same
+
+
+def overruled(solution: Solution, ending: Ending, cause: str) -> Solution:
+    """The solution with another ending, for a `judge`."""
+    status = dataclasses.replace(solution.status, code=np.int32(ending), cause=cause)
+    return dataclasses.replace(solution, status=status)
 
 
 def real(array: Any) -> Float[np.ndarray, ...]:

@@ -7,7 +7,6 @@ for scores s of the classes. They come from one network for all pixels, which `n
 
 from __future__ import annotations
 
-import dataclasses
 from pathlib import Path
 
 import jax.numpy as jnp
@@ -16,10 +15,10 @@ from jaxtyping import Array, Float, Int
 
 from ..core.errors import check_count
 from ..core.solution import Solution
-from ..core.status import Ending, Status
+from ..core.status import Ending
 from ..data.files import Survey, read_survey
 from ..networks.freenet import Training
-from .instance import Classes, Images, Instance
+from .instance import Classes, Images, Instance, overruled
 
 __all__ = ["few_labels", "land_cover", "painted_scene"]
 
@@ -58,12 +57,11 @@ def land_cover(data: str | None = None, labels: str | None = None, updates: int 
         }
 
     def judge(solution: Solution) -> Solution:
-        found, old = task.land_cover(solution.x), solution.status
-        if not old.converged or found.useful:
+        found = task.land_cover(solution.x)
+        if not solution.status.converged or found.useful:
             return solution
         cause = f"{found.accuracy:.0%} of the labels left out are right, which guessing can do too"
-        status = Status(np.int32(Ending.POOR_FIT), old.step, old.test, old.tests, old.solver, cause)
-        return dataclasses.replace(solution, status=status)
+        return overruled(solution, Ending.POOR_FIT, cause)
 
     source = "a synthetic scene" if data is None else Path(data).name
     return Instance(

@@ -11,7 +11,6 @@ Material Quantification in Hyperspectral Imagery*, IEEE Transactions on Geoscien
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, ClassVar
@@ -26,13 +25,13 @@ from ..core.errors import InputError, check_positive, warn
 from ..core.problem import Problem
 from ..core.solution import Solution
 from ..core.solver import Solver, State
-from ..core.status import Ending, Status
+from ..core.status import Ending
 from ..core.stopping import StoppingRule
 from ..data.files import Mixtures, read_mixtures
 from ..data.packaged import PINES, indian_pines, indian_pines_survey
 from ..front.minimize import minimize
 from ..recovery.recover import judged
-from .instance import Images, Instance, real
+from .instance import Images, Instance, overruled, real
 
 __all__ = ["shares"]
 
@@ -166,9 +165,7 @@ def shares(data: str | None = None, noise: float = 0.1) -> Instance:
     def judge(solution: Solution) -> Solution:
         gap = float(solution.measures["gap"])
         if solution.status.converged and not gap <= 10 * np.finfo(real(0).dtype).eps ** 0.5:
-            cause, old = f"the misfit² may be {gap:.1g} above its minimum", solution.status
-            status = Status(np.int32(Ending.UNCERTIFIED), old.step, old.test, old.tests, old.solver, cause)
-            solution = dataclasses.replace(solution, status=status)
+            solution = overruled(solution, Ending.UNCERTIFIED, f"the misfit² may be {gap:.1g} above its minimum")
         return judged(problem, solution, noise)
 
     source = "Indian Pines" if data is None else Path(data).name

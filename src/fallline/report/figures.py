@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from ..front.race import Race
-from ..problems.instance import Classes
+from ..problems.instance import Classes, Fan
 
 __all__ = ["INK", "history", "images", "new_figure", "race", "to_svg"]
 
@@ -130,6 +130,24 @@ def images(pictures: Mapping[str, Any] | Sequence[tuple[str, Any]]) -> str:
     figure = new_figure(2.7 * len(items), 2.9)
     for axis, (title, image) in zip(figure.subplots(1, len(items), squeeze=False)[0], items, strict=True):
         show_image(axis, title, image)
+    return to_svg(figure)
+
+
+def views(pictures: Mapping[str, Any]) -> str:
+    """What a problem shows of a point, by title: fans or photographs."""
+    if not isinstance(next(iter(pictures.values())), Fan):
+        return photographs(pictures)
+    figure = new_figure(7.2, 3.2 * len(pictures))
+    axes = figure.subplots(len(pictures), squeeze=False)[:, 0]
+    for axis, (title, fan) in zip(axes, pictures.items(), strict=True):
+        now, last = len(fan.record), fan.record[-1]
+        shown, ahead = fan.record[-max(40, 5 * len(fan.medians)) :], now + np.arange(len(fan.medians) + 1)
+        axis.plot(np.arange(now - len(shown), now) + 1, shown, ".-", color="#444", linewidth=1, label="record")
+        axis.plot(ahead, [last, *fan.medians], color=INK[0], label="median")
+        for (name, (low, high)), color in zip(fan.intervals.items(), INK, strict=False):
+            axis.fill_between(ahead, [last, *low], [last, *high], color=color, alpha=0.2, label=name)
+        axis.set(title=title, xlabel="row")
+        axis.legend(frameon=False, fontsize="small", loc="center left", bbox_to_anchor=(1, 0.5))
     return to_svg(figure)
 
 

@@ -104,7 +104,7 @@ def write_run(
     if len(solution.history["step"]) > 1:
         (folder / "history.svg").write_text(figures.history(solution.history, bound), encoding="utf-8")
     if pictures:
-        (folder / "pictures.svg").write_text(figures.photographs(pictures), encoding="utf-8")
+        (folder / "pictures.svg").write_text(figures.views(pictures), encoding="utf-8")
     write_json(folder / "run.json", {**about, **summary(solution, prices), **environment()})
     _write_folder_page(folder)
 
@@ -198,7 +198,7 @@ def _evidence_of(certificate: Mapping[str, Any]) -> Section:
 
 
 def _measured(found: Mapping[str, Any]) -> list[tuple[str, str]]:
-    return [(name, _number(value, ".6g")) for name, value in found["measure"].items()]
+    return [(name, v if isinstance(v, str) else _number(v, ".6g")) for name, v in found["measure"].items()]
 
 
 def _setting_of(about: Mapping[str, Any]) -> Section:

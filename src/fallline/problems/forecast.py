@@ -1,0 +1,88 @@
+"""Forecast a series, with intervals that allow for a short record.
+
+    f(x) = mean over t of (yₜ − x₀ − Σₖ xₖ yₜ₋ₖ)²
+
+for the standardized series: the share of its variance that its past leaves open. The minimum is known in closed form,
+and the run starts there. The intervals are those of `inference.forecast` around that minimum, wherever a run ends.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import jax.numpy as jnp
+import numpy as np
+import scipy
+from jaxtyping import Array
+
+from ..core.errors import InputError, check_choice, check_count
+from ..core.residuals import Residuals
+from ..core.solution import Solution
+from ..core.status import Ending
+from ..data.packaged import nile
+from ..data.table import read_table
+from ..front.trust_region import trust_region
+from ..inference import forecasting
+from .instance import Fan, Images, Instance, overruled, real
+
+__all__ = ["forecast"]
+
+
+def forecast(
+    data: str | None = None, column: str | None = None, ahead: int = 6, lags: Any = None, level: float = 0.9
+) -> Instance:
+    """Forecast the next values of a series and their total, and say how often such intervals held in its past.
+
+    **Arguments:**
+    - `data`: a `.csv` file with a row for each time, the oldest first. By default the yearly flow of the Nile.
+    - `column`: the name of the series; the last column by default.
+    - `ahead`: how many steps.
+    - `lags`: on how many earlier values one depends, 1 by default, or on which: `1,12,13` for months with a season.
+    - `level`: the probability of the intervals.
+
+    **Raises:** `InputError` for a file that cannot be used, an unknown column, and as `inference.forecast` does.
+    """
+    check_count("ahead", ahead, 1)
+    name, y = ("the Nile's yearly flow", nile()) if data is None else _read(Path(data), column)
+    found = forecasting.forecast(y, ahead, lags=1 if lags is None else lags)
+    table, percent = found.table(level), f"{100 * level:g}%"
+    said = {step: f"{median}, {percent} from {low} to {high}" for step, (median, low, high) in table.items()}
+    try:
+        past = forecasting.backtest(y, ahead, lags=found.lags, level=level)
+    except InputError:
+        past = None
+    said["check"] = " ".join([*str(past or forecasting.TOO_SHORT).split(), *found.notes])
+    rows, targets = forecasting.lagged((y - y.mean()) / y.std(), found.lags)
+    design = np.column_stack([np.ones(len(rows)), rows])
+
+    def view(first: Array, x: Array) -> Images:
+        intervals = {percent: found.interval(level), f"{percent} by plug-in": found.plug_in.interval(level)}
+        return {name: Fan(y, found.median(), intervals)}
+
+    def judge(solution: Solution) -> Solution:
+        if past is None or scipy.stats.binom.cdf(round(past.held[0] * past.forecasts), past.forecasts, level) > 1e-3:
+            return solution
+        return overruled(solution, Ending.POOR_FIT, f"{percent} intervals held {past.held[0]:.0%} in the record's past")
+
+    return Instance(
+        problem=Residuals(_predict, real(design), real(targets), sigma=(len(targets) / 2) ** 0.5),
+        start=lambda key: jnp.asarray(real(np.linalg.lstsq(design, targets)[0])),
+        description=f"The next {ahead} values of {name}, from {len(y)}, by the lags {found.lags.tolist()}.",
+        answer="the coefficients of least squares; the value is the share of the variance that the past leaves open",
+        measure=lambda x: said,
+        view=view,
+        solver=trust_region(),
+        judge=judge,
+    )
+
+
+def _predict(x: Array, design: Array) -> Array:
+    return design @ x
+
+
+def _read(path: Path, column: Any) -> tuple[str, np.ndarray]:
+    table = read_table(path)
+    name = table.names[-1] if column is None else str(column)
+    check_choice("column", name, table.names)
+    return f"{name} in {path.name}", table.numbers(name)

@@ -1,0 +1,76 @@
+"""Forecasts against statsmodels, and against paths simulated in NumPy."""
+
+import numpy as np
+import pytest
+from scipy import signal
+from statsmodels.regression.linear_model import OLS
+from statsmodels.tsa.ar_model import AutoReg
+
+from fallline import InputError
+from fallline.data.packaged import nile
+from fallline.inference import backtest, forecast
+
+NILE = nile()
+NOISE = np.random.default_rng(0).normal(size=120)
+
+
+def least_squares(y):
+    return OLS(y[1:], np.column_stack([np.ones(len(y) - 1), y[:-1]])).fit()
+
+
+def test_the_plug_in_is_that_of_statsmodels_with_an_unbiased_variance():
+    peer, found = AutoReg(NILE, [1, 2, 5]).fit().get_prediction(100, 107), forecast(NILE, 8, lags=(1, 2, 5)).plug_in
+    np.testing.assert_allclose(found.mean(), peer.predicted_mean)
+    np.testing.assert_allclose(found.std(), peer.se_mean * np.sqrt(95 / 91))
+
+
+def test_steps_total_and_paths_are_those_of_a_plain_simulation():
+    fit, random, size = least_squares(NILE[:15]), np.random.default_rng(0), 200_000
+    wider = np.sqrt(12 / random.chisquare(12, size))
+    c, phi = fit.params[:, None] + wider * random.multivariate_normal([0, 0], fit.cov_params(), size).T
+    paths = [NILE[14]]
+    for _ in range(4):
+        paths.append(c + phi * paths[-1] + wider * np.sqrt(fit.scale) * random.normal(size=size))
+    paths, found = np.transpose(paths[1:]), forecast(NILE[:15], 4)
+    np.testing.assert_allclose(np.mean(paths < found.ppf(0.9), 0), 0.9, atol=0.005)
+    for drawn in (paths, found.rvs(size)):
+        assert np.mean(drawn.sum(1) < found.total().ppf(0.9)) == pytest.approx(0.9, abs=0.005)
+
+
+@pytest.mark.parametrize(("unit", "offset"), [(1e-9, 0), (1e9, 0), (1, 1e9)])
+def test_units(unit, offset):
+    ends = np.array(forecast(unit * NILE + offset, 2).interval())
+    np.testing.assert_allclose((ends - offset) / unit, forecast(NILE, 2).interval(), rtol=1e-7)
+
+
+def test_a_backtest_counts_what_the_t_interval_holds():
+    pasts = [NILE[t - 15 : t] for t in range(15, 100)]
+    ends = [least_squares(y).get_prediction([1, y[-1]]).conf_int(obs=True, alpha=0.1)[0] for y in pasts]
+    held, found = sum(a <= y <= b for (a, b), y in zip(ends, NILE[15:], strict=True)), backtest(NILE, window=15)
+    assert found.forecasts == 85 and abs(round(85 * found.held[0]) - held) <= 1
+
+
+def test_the_bootstrap_corrects_the_bias_that_kendall_found():
+    y = signal.lfilter([1], [1, -0.6], NOISE[:60])
+    responses, phi = forecast(y, 2, bootstrap=True, draws=3000)._futures.responses, least_squares(y).params[1]
+    assert np.mean(responses[:, 1] / responses[:, 0]) - phi == pytest.approx((1 + 3 * phi) / 59, rel=0.25)
+
+
+def test_an_explosion_is_said_with_its_horizon():
+    y = 100 * 1.2 ** np.arange(30) + NOISE[:30]  # 1.2¹² < 10 < 1.2¹³
+    with pytest.warns(UserWarning, match="by 20% a step; it allows 13 steps"):
+        assert "explodes" in str(forecast(y, 13))
+    with pytest.raises(InputError, match="steps: got 14; expected at most 13"):
+        forecast(y, 14)
+    far = forecast(NILE[:6], 500, draws=500)
+    assert "are left out" in far.notes[0] and np.isfinite(far.total().interval()).all()
+
+
+def test_a_season_is_named():
+    assert "add 12 to the lags" in forecast(np.tile(5 * NOISE[:12], 10) + NOISE).notes[0]
+
+
+@pytest.mark.parametrize(("y", "said"), [([1, 3, 2], "at least 4"), (np.ones(9), "exactly"), (np.arange(9), "exactly")])
+def test_records_that_say_nothing_of_their_noise(y, said):
+    with pytest.raises(InputError, match=said):
+        forecast(y)
