@@ -92,26 +92,20 @@ def loss(model, batch):
     return optax.softmax_cross_entropy_with_integer_labels(jax.vmap(model)(x), y).mean()
 
 
-@eqx.filter_jit
-def epochs(model, kind, settings, X, y, rows):
-    """Train on these rows, one batch after the other. Rate and decay are data, so that nothing compiles twice."""
-    update = make.__wrapped__(kind, settings[0], settings[1])
-    x, rest = eqx.partition(model, eqx.is_inexact_array)
-
-    def step(carry, batch):
-        x, state = carry
-        slope = jax.grad(lambda x: loss(eqx.combine(x, rest), (X[batch], y[batch])))(x)
-        change, state = update.update(slope, state, x)
-        return (optax.apply_updates(x, change), state), None
-
-    (x, state), _ = jax.lax.scan(step, (x, update.init(x)), rows)
-    return eqx.combine(x, rest), state
+@functools.partial(jax.jit, static_argnames="kind")
+def step(model, state, kind, settings, batch):
+    """Rate and decay are data, so that nothing compiles twice. In a compiled loop convolutions would be slower."""
+    change, state = make.__wrapped__(kind, *settings).update(jax.grad(loss)(model, batch), state, model)
+    return optax.apply_updates(model, change), state
 
 
 def train(task: Task, model: Any, rate: float, decay: float, batch: int, seed: int, X: Any = None) -> tuple[Any, Any]:
     random, n = np.random.default_rng(seed), len(task.y)
     rows = np.concatenate([random.permutation(n)[: n // batch * batch].reshape(-1, batch) for _ in range(task.epochs)])
-    return epochs(model, task.kind, jnp.array([rate, decay]), task.X if X is None else X, task.y, rows)
+    X, state = task.X if X is None else X, make(task.kind, rate, decay).init(model)
+    for some in rows:
+        model, state = step(model, state, task.kind, (rate, decay), (X[some], task.y[some]))
+    return model, state
 
 
 whole = eqx.filter_jit(lambda model, X, y: loss(model, (X, y)))
