@@ -1,0 +1,251 @@
+"""The training of a critic, a function that tells two samples apart: alone, or in turns with a generator.
+
+A `Game` has players, the critic first, and a loss for each of them. `play` runs it in `minimize`, where the players
+take steps of Adam in turn. `Contrast` is the game of a critic alone, on two fixed samples.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Mapping
+from typing import Any, ClassVar
+
+import equinox as eqx
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jaxtyping import Array, Float, PyTree
+
+from ..core import inputs, trees
+from ..core.calls import Calls
+from ..core.errors import InputError, RunError, check_choice, check_count, check_positive, is_traced, warn
+from ..core.loop import minimize
+from ..core.problem import Problem
+from ..core.setup import check_key
+from ..core.solution import Solution
+from ..core.solver import Solver, State
+from ..core.status import Ending
+
+__all__ = [
+    "Contrast", "CriticDistance", "Game", "Units", "as_rows", "batch", "check_size", "difference", "play",
+    "random_numbers", "scores", "two_samples",
+]  # fmt: skip
+
+_MOMENTUM = 0.5  # Adam's β₁: a player must soon forget what the other one did before
+_REVIEW = 10  # steps between two looks at the rows that guard against overfitting
+
+
+class Game(Problem):
+    """A random loss for each of a tuple of players. A run records that of the first, always on the same batch."""
+
+    oracles: ClassVar[frozenset[str]] = frozenset({"value", "minibatch"})
+    measures: ClassVar[tuple[str, ...]] = ("value",)
+    measuring: ClassVar[Calls] = Calls(value=1)
+
+    rebuild: Any = eqx.field(default=None, kw_only=True)  # makes the players of their arrays; `play` sets it
+
+    def loss(self, player: int, players: tuple, key: Array) -> Float[Array, ""]:
+        """What this player wants to be small, on the batch that `key` draws."""
+        raise NotImplementedError
+
+    def review(self, players: tuple) -> Float[Array, ""] | None:
+        """A loss on rows that are not trained on, in units in which 1 is chance; None if there are no such rows."""
+        return None
+
+    def value(self, x: tuple) -> Float[Array, ""]:
+        return self.loss(0, self.rebuild(x), jax.random.key(0))
+
+    def measure(self, x: tuple) -> dict[str, Float[Array, ""]]:
+        return {"value": self.value(x)}
+
+
+class Contrast(Game):
+    """One critic that makes `gain(its values on x, its values on y)` large. `guard` has other rows of both, or None."""
+
+    x: Any
+    y: Any
+    gain: Callable[[Array, Array], Array] = eqx.field(static=True)
+    batch_size: int = eqx.field(static=True)
+    guard: Any = None
+
+    def loss(self, player: int, players: tuple, key: Array) -> Float[Array, ""]:
+        rows = (batch(k, a, self.batch_size) for k, a in zip(jax.random.split(key), (self.x, self.y), strict=True))
+        return -self.gain(*map(jax.vmap(players[0]), rows))
+
+    def review(self, players: tuple) -> Float[Array, ""] | None:
+        if self.guard is None:
+            return None
+        return -min(map(len, self.guard)) * self.gain(*map(jax.vmap(players[0]), self.guard))
+
+
+class TurnsState(State):
+    """`moments`: Adam's, for each player. `kept`: the last players whose review was within 1 of the `least`."""
+
+    moments: tuple
+    count: Array
+    kept: PyTree
+    least: Any
+
+
+class Turns(Solver):
+    """Player i takes `turns[i]` steps of Adam. In the second half of `steps` the learning rate falls to 0."""
+
+    needs: ClassVar[frozenset[str]] = frozenset({"minibatch"})
+    random: ClassVar[bool] = True
+
+    learning_rate: Any
+    steps: Any
+    turns: tuple[int, ...] = eqx.field(static=True)
+
+    def init(self, problem: Any, x: tuple, *, key: Array | None) -> TurnsState:
+        moments = tuple(map(optax.scale_by_adam().init, x))
+        least = problem.review(problem.rebuild(x))
+        kept, zero = None if least is None else x, jnp.zeros((), trees.real_dtype(x))
+        return TurnsState(x, Calls(), moments, jnp.zeros((), jnp.int32), kept, least, batch_value=zero)
+
+    def step(self, problem: Any, state: TurnsState, *, key: Any) -> TurnsState:
+        x, moments, total = state.x, list(state.moments), 0.0
+        rate = self.learning_rate * jnp.minimum(1, 2 * (1 - state.count / self.steps))
+        for player, turns in enumerate(self.turns):
+            keys = jax.random.split(jax.random.fold_in(key, player), turns)
+            x, moments[player], value = _turn(problem, player, x, moments[player], rate, keys)
+            total += value
+
+        def reviewed() -> tuple[PyTree, Array]:
+            now = problem.review(problem.rebuild(x))
+            return jax.lax.cond(now <= state.least + 1, lambda: x, lambda: state.kept), jnp.fmin(now, state.least)
+
+        count, best, calls = state.count + 1, (state.kept, state.least), Calls(minibatch=sum(self.turns))
+        if state.least is not None:
+            is_due = (self.steps - count) % _REVIEW == 0
+            best = jax.lax.cond(is_due, reviewed, lambda: (state.kept, state.least))
+            calls += Calls(value=is_due.astype(jnp.int32))
+        return TurnsState(x, state.calls + calls, tuple(moments), count, *best, batch_value=total)
+
+
+def _turn(game: Game, player: int, x: tuple, moments: Any, rate: Array, keys: Array) -> tuple[tuple, Any, Array]:
+    """A step of one player for each key, while the others stand still."""
+
+    def among_others(own: PyTree) -> tuple:
+        return (*x[:player], own, *x[player + 1 :])
+
+    def step(carry: tuple, key: Array) -> tuple[tuple, Array]:
+        own, moments = carry
+        value, gradient = jax.value_and_grad(lambda own: game.loss(player, game.rebuild(among_others(own)), key))(own)
+        direction, moments = optax.scale_by_adam(_MOMENTUM).update(gradient, moments)
+        return (jax.tree.map(lambda a, d: (a - rate * d).astype(a.dtype), own, direction), moments), value
+
+    (own, moments), values = jax.lax.scan(step, (x[player], moments), keys)
+    return among_others(own), moments, values[-1]
+
+
+def play(
+    game: Game,
+    players: tuple,
+    learning_rate: float,
+    steps: int,
+    rng: np.random.Generator,
+    options: Mapping[str, Any],
+    turns: tuple[int, ...] = (1,),
+) -> Solution:
+    """Train the players, which are `x` of the result. `options` go to `minimize`. An interrupted run is warned of.
+
+    **Raises:** `InputError` for numbers and options that cannot be used; `RunError` if the training diverges.
+    """
+    check_positive("learning_rate", learning_rate)
+    check_size("steps", steps, 1, 2**31 - 1)
+    for name in options:
+        check_choice("options", name, ("callback", "checkpoint", "progress"))
+    x, rebuild = inputs.split(players, name="networks")
+    game, solver = dataclasses.replace(game, rebuild=rebuild), Turns(float(learning_rate), int(steps), turns)
+    run = minimize(game, x, solver, steps=steps, stop=None, every=50, key=int(rng.integers(2**31)), **options)
+    if run.status.ending is Ending.DIVERGED:
+        raise RunError(f"the training {run.status}: a loss is not finite. Try a learning_rate below {learning_rate:g}")
+    if run.status.ending is Ending.INTERRUPTED:
+        warn(f"steps: the training was interrupted after {int(run.steps)} of {steps}; the result is from that point")
+    return dataclasses.replace(run, x=rebuild(run.x if run.state.kept is None else run.state.kept))
+
+
+def batch(key: Array, rows: Array, size: int) -> Array:
+    """`size` rows, drawn with replacement; all of them if there are no more."""
+    return rows if len(rows) <= size else jnp.asarray(rows)[jax.random.randint(key, (size,), 0, len(rows))]
+
+
+@eqx.filter_jit
+def scores(function: Any, *rows: Any) -> Any:
+    """A function of one row, applied to each."""
+    return jax.vmap(function)(*rows)
+
+
+@dataclasses.dataclass(frozen=True)
+class CriticDistance:
+    """By how much a critic's mean differs between two samples.
+
+    **Fields:** `value`, on rows that the critic has not seen, and its standard `error`: for equal laws it is 0 on
+    average, and so may be negative. `training`: the same on the rows that it was trained on, which overstates.
+    """
+
+    value: float
+    error: float
+    training: float
+
+    def __str__(self) -> str:
+        return f"{self.value:.3g} ± {self.error:.2g} on held-out rows ({self.training:.3g} on those trained on)"
+
+
+def difference(first: Any, second: Any) -> tuple[float, float]:
+    """The difference of the means of two independent samples of numbers, and its standard error."""
+    a, b = np.asarray(first, np.float64), np.asarray(second, np.float64)
+    return float(a.mean() - b.mean()), float(np.sqrt(a.var(ddof=1) / len(a) + b.var(ddof=1) / len(b)))
+
+
+class Units(eqx.Module):
+    """Critics see (x − center) / spread, so that their training does not depend on the user's units."""
+
+    center: Any
+    spread: Any
+
+    @staticmethod
+    def of(rows: np.ndarray, *, by_column: bool = False) -> Units:
+        """The mean and the standard deviation: of each column, or the root of their mean variance; 1 in place of 0."""
+        variances = np.where(np.ptp(rows, axis=0) > 0, rows.var(axis=0, dtype=np.float64), 0)
+        spread = np.sqrt(variances if by_column else variances.mean())
+        center = rows.mean(axis=0, dtype=np.float64)
+        return Units(center.astype(rows.dtype), np.where(spread > 0, spread, 1).astype(rows.dtype))
+
+    def __call__(self, rows: Any) -> Any:
+        return (rows - self.center) / self.spread
+
+
+def as_rows(name: str, sample: Any, least: int = 1, columns: int | None = None) -> Float[np.ndarray, "n d"]:
+    """A sample of shape (n, ...) as a matrix of at least `least` finite rows, or an `InputError`."""
+    expected = f"an array of at least {least} samples along its first axis"
+    expected += "" if columns is None else f", each of {columns} numbers"
+    if is_traced(sample):
+        raise InputError(name, "a traced array", "samples outside jit")
+    array = np.asarray(inputs.as_floats(name, sample, expected))
+    if array.ndim == 0 or len(array) < least or columns not in (None, array[0].size):
+        raise InputError(name, trees.describe(array), expected)
+    return array.reshape(len(array), -1).astype(trees.real_dtype(array), copy=False)
+
+
+def two_samples(least: int, **samples: Any) -> tuple[np.ndarray, np.ndarray]:
+    """Two samples, given by their names, as matrices with the same columns and dtype."""
+    first, second = samples.items()
+    x = as_rows(*first, least)
+    y = as_rows(*second, least, x.shape[1])
+    return x.astype(np.result_type(x, y), copy=False), y.astype(np.result_type(x, y), copy=False)
+
+
+def check_size(name: str, value: Any, least: int = 1, most: int = 100_000) -> int:
+    """A whole number from `least` to `most`, or an `InputError`."""
+    check_count(name, value, least)
+    if value > most:
+        raise InputError(name, value, f"at most {most:,}")
+    return int(value)
+
+
+def random_numbers(key: Any) -> np.random.Generator:
+    """NumPy's generator for a key or seed: drawing from it compiles nothing."""
+    return np.random.default_rng(np.asarray(jax.random.key_data(check_key(key, "this function"))))
