@@ -7,6 +7,8 @@ take steps of Adam in turn. `Contrast` is the game of a critic alone, on two fix
 from __future__ import annotations
 
 import dataclasses
+import itertools
+import operator
 from collections.abc import Callable, Mapping
 from typing import Any, ClassVar
 
@@ -28,7 +30,7 @@ from ..core.solver import Solver, State
 from ..core.status import Ending
 
 __all__ = [
-    "Contrast", "CriticDistance", "Game", "Units", "as_rows", "batch", "check_size", "difference", "play",
+    "Contrast", "CriticDistance", "Game", "Units", "as_rows", "batches", "check_size", "difference", "play",
     "random_numbers", "scores", "two_samples",
 ]  # fmt: skip
 
@@ -45,8 +47,12 @@ class Game(Problem):
 
     rebuild: Any = eqx.field(default=None, kw_only=True)  # makes the players of their arrays; `play` sets it
 
-    def loss(self, player: int, players: tuple, key: Array) -> Float[Array, ""]:
-        """What this player wants to be small, on the batch that `key` draws."""
+    def draw(self, key: Array) -> PyTree:
+        """All that is random in one loss. Drawing takes long to compile, so it is done once for all turns of a step."""
+        return key
+
+    def loss(self, player: int, players: tuple, drawn: PyTree) -> Float[Array, ""]:
+        """What this player wants to be small."""
         raise NotImplementedError
 
     def review(self, players: tuple) -> Float[Array, ""] | None:
@@ -54,7 +60,7 @@ class Game(Problem):
         return None
 
     def value(self, x: tuple) -> Float[Array, ""]:
-        return self.loss(0, self.rebuild(x), jax.random.key(0))
+        return self.loss(0, self.rebuild(x), self.draw(jax.random.key(0)))
 
     def measure(self, x: tuple) -> dict[str, Float[Array, ""]]:
         return {"value": self.value(x)}
@@ -69,9 +75,11 @@ class Contrast(Game):
     batch_size: int = eqx.field(static=True)
     guard: Any = None
 
-    def loss(self, player: int, players: tuple, key: Array) -> Float[Array, ""]:
-        rows = (batch(k, a, self.batch_size) for k, a in zip(jax.random.split(key), (self.x, self.y), strict=True))
-        return -self.gain(*map(jax.vmap(players[0]), rows))
+    def draw(self, key: Array) -> tuple[Array, ...]:
+        return batches(key, self.batch_size, self.x, self.y)
+
+    def loss(self, player: int, players: tuple, drawn: PyTree) -> Float[Array, ""]:
+        return -self.gain(*map(jax.vmap(players[0]), drawn))
 
     def review(self, players: tuple) -> Float[Array, ""] | None:
         if self.guard is None:
@@ -107,9 +115,10 @@ class Turns(Solver):
     def step(self, problem: Any, state: TurnsState, *, key: Any) -> TurnsState:
         x, moments, total = state.x, list(state.moments), 0.0
         rate = self.learning_rate * jnp.minimum(1, 2 * (1 - state.count / self.steps))
-        for player, turns in enumerate(self.turns):
-            keys = jax.random.split(jax.random.fold_in(key, player), turns)
-            x, moments[player], value = _turn(problem, player, x, moments[player], rate, keys)
+        drawn = jax.vmap(problem.draw)(jax.random.split(key, sum(self.turns)))
+        for player, ends in enumerate(itertools.pairwise([0, *itertools.accumulate(self.turns)])):
+            own = jax.tree.map(operator.itemgetter(slice(*ends)), drawn)
+            x, moments[player], value = _turn(problem, player, x, moments[player], rate, own)
             total += value
 
         def reviewed() -> tuple[PyTree, Array]:
@@ -124,19 +133,19 @@ class Turns(Solver):
         return TurnsState(x, state.calls + calls, tuple(moments), count, *best, batch_value=total)
 
 
-def _turn(game: Game, player: int, x: tuple, moments: Any, rate: Array, keys: Array) -> tuple[tuple, Any, Array]:
-    """A step of one player for each key, while the others stand still."""
+def _turn(game: Game, player: int, x: tuple, moments: Any, rate: Array, draws: PyTree) -> tuple[tuple, Any, Array]:
+    """A step of one player for each draw, while the others stand still."""
 
     def among_others(own: PyTree) -> tuple:
         return (*x[:player], own, *x[player + 1 :])
 
-    def step(carry: tuple, key: Array) -> tuple[tuple, Array]:
+    def step(carry: tuple, drawn: PyTree) -> tuple[tuple, Array]:
         own, moments = carry
-        value, gradient = jax.value_and_grad(lambda own: game.loss(player, game.rebuild(among_others(own)), key))(own)
+        value, gradient = jax.value_and_grad(lambda a: game.loss(player, game.rebuild(among_others(a)), drawn))(own)
         direction, moments = optax.scale_by_adam(_MOMENTUM).update(gradient, moments)
         return (jax.tree.map(lambda a, d: (a - rate * d).astype(a.dtype), own, direction), moments), value
 
-    (own, moments), values = jax.lax.scan(step, (x[player], moments), keys)
+    (own, moments), values = jax.lax.scan(step, (x[player], moments), draws)
     return among_others(own), moments, values[-1]
 
 
@@ -167,9 +176,10 @@ def play(
     return dataclasses.replace(run, x=rebuild(run.x if run.state.kept is None else run.state.kept))
 
 
-def batch(key: Array, rows: Array, size: int) -> Array:
-    """`size` rows, drawn with replacement; all of them if there are no more."""
-    return rows if len(rows) <= size else jnp.asarray(rows)[jax.random.randint(key, (size,), 0, len(rows))]
+def batches(key: Array, size: int, *samples: Array) -> tuple[Array, ...]:
+    """`size` rows of each sample, drawn with replacement; all of them if it has no more."""
+    drawn = zip(samples, jax.random.bits(key, (len(samples), size), jnp.uint32), strict=True)
+    return tuple(rows if len(rows) <= size else jnp.asarray(rows)[bits % len(rows)] for rows, bits in drawn)
 
 
 @eqx.filter_jit

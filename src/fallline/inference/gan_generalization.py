@@ -97,6 +97,7 @@ def critic_distance(
     - `critic`: "gaussian", whose distance is in the units of the data and at most W₁; "mixture", of `components`
       Gaussians; "invertible", for networks of `layers` layers whose activation has the least slope `slope`; or the
       statistics T of an exponential family, a function from rows (n, d) to an array (n, k), which needs no training.
+      A step for "invertible" takes time d³: with 64 features the defaults take a minute.
     - `bound`: on the critic's weights, for data with mean 0 and spread 1. Compare distances at the same bound only.
     - `starts`: so many critics take `steps` steps each, and the best on the training rows is measured.
     - `key`: for all that is random. `options`: `callback`, `checkpoint` and `progress` of `minimize`.
@@ -199,7 +200,7 @@ class _Populations(Game):
     def gaps(self, neurons: Neurons) -> Float[Array, " starts"]:
         return neurons.expected(*self.laws[0]) - neurons.expected(*self.laws[1])
 
-    def loss(self, player: int, players: tuple, key: Array) -> Float[Array, ""]:
+    def loss(self, player: int, players: tuple, drawn: Any) -> Float[Array, ""]:
         return -jnp.sum(self.gaps(players[0]))
 
 

@@ -1,0 +1,220 @@
+"""Adversarial learning: a critic learns the log ratio of two laws, and a generator makes a divergence of them small.
+
+Data q(x) and an encoder have the joint law q(x) q(z|x); standard normal codes p(z) and a decoder have p(z) p(x|z). A
+critic that makes E_q log σ(f) + E_p log(1 − σ(f)) large is f = log q/p. In turns with it, the two networks descend on
+
+    ALI             E_q softplus(f) + E_p softplus(−f)
+    ALICE           ALI + λ_x E ‖x − x̂‖² + λ_z E ‖z − ẑ‖²
+    symmetric VAE   E_q f − E_p f − λ (E_q log p(x|z) + E_p log q(z|x))
+
+where x̂ is x encoded and decoded, and ẑ is z decoded and encoded. Equal joint laws do not make a code say anything
+about its x. ALICE's terms bound the conditional entropies, and so they do. In place of a squared error, a further
+critic may tell (x, x) from (x, x̂). Known pairs (x, z) add the same terms for decoding z and for encoding x.
+
+| paper      | here                                                     |
+|------------|----------------------------------------------------------|
+| f          | `critic`; alone, `log_ratio`                             |
+| λ_x, λ_z   | `weight_x`, `weight_z`; with `cycle=None`, ALICE is ALI  |
+| λ          | `likelihood`                                             |
+
+Source: C. Li, H. Liu, C. Chen, Y. Pu, L. Chen, R. Henao and L. Carin, *ALICE: Towards Understanding Adversarial
+Learning for Joint Distribution Matching*, NIPS 2017 (arXiv 1709.01215), section 3; L. Chen et al., *Symmetric
+Variational Autoencoder and Connections to Adversarial Learning*, AISTATS 2018 (arXiv 1709.01846). The loss of the
+symmetric VAE is reconstructed from that paper's abstract, and was not checked against its text.
+
+Guarantee: with the best critic the symmetric KL is 0 exactly if the joint laws agree, and −E_q log p(x|z) is at least
+the entropy of x given z. For the training there is none.
+
+Departures: the data are centered and divided by their spread, so that the weights do not depend on units. The learning
+rate falls to 0 in the second half. Layers have 64 units, not 256. The standard deviations of the symmetric VAE do not
+depend on the input.
+
+Use `log_ratio` for importance weights and divergences of overlapping samples, and `alice` for a generator with codes.
+Whether ALI or a GAN loses modes depends on the seed: compare medians. The losses "kl", "js" and "pearson" have almost
+no gradient where the critic is sure that a sample is generated; `noise` helps there.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import equinox as eqx
+import numpy as np
+from jaxtyping import Array
+
+from ..core import trees
+from ..core.errors import InputError, check_choice, check_nonnegative
+from .critic import Units, as_rows, check_size, play, random_numbers
+from .density_ratio import LOSSES, Networks
+from .joint_matching import AdversarialModel, Gaussian, Implicit, JointMatching
+
+__all__ = ["alice", "gan", "symmetric_vae"]
+
+_FORMS = ("explicit", "implicit")
+
+
+def alice(
+    x: Any,
+    latent: int = 2,
+    *,
+    cycle: str | None = "explicit",
+    weight_x: float = 1.0,
+    weight_z: float = 1.0,
+    pairs: tuple[Any, Any] | None = None,
+    pairing: str = "explicit",
+    loss: str = "gan",
+    decoder: eqx.Module | None = None,
+    encoder: eqx.Module | None = None,
+    width: int = 64,
+    hidden: int = 2,
+    key: Array | int = 0,
+    **training: Any,
+) -> AdversarialModel:
+    """Learn a generator of samples like `x`, and an encoder whose codes give them back (Li et al. 2017).
+
+    **Arguments:**
+    - `x`: samples, of shape (n, ...), of d numbers each. `latent`: the size of a code.
+    - `cycle`: "explicit" for squared errors of the reconstructions, "implicit" for critics of them, None for ALI.
+    - `pairs`: some samples and the codes that they should have, of shapes (m, ...) and (m, latent). Codes are standard
+      normal, so choose them in that range. `pairing`: "explicit" or "implicit", as for `cycle`.
+    - `weight_x`, `weight_z`: of the terms that compare samples and of those that compare codes, in cycles and pairs.
+    - `loss`: a name of `adversarial_loss`.
+    - `decoder`, `encoder`: your own modules, in place of `hidden` layers of `width` ReLUs. Each takes one vector: its
+      input, followed by `latent` normal numbers. They see flat samples with mean 0 and spread 1.
+    - `key`: for all that is random.
+    - `training`: `steps` (2,000), each with `critic_steps` (1) and then `generator_steps` (5) steps of Adam;
+      `batch_size` (128); `learning_rate` (0.001); `critic`, as for `log_ratio`, of a sample followed by its code;
+      `noise` (0), the standard deviation of noise on all that critics see, which keeps the ratio of disjoint laws
+      finite; and `callback`, `checkpoint` and `progress` of `minimize`.
+
+    **Raises:** `InputError` for samples and numbers that cannot be used; `RunError` if the training diverges.
+    """
+    x, d, k, networks = _prepare(x, latent, width, hidden, key)
+    check_nonnegative("weight_x", weight_x)
+    check_nonnegative("weight_z", weight_z)
+    check_choice("pairing", pairing, _FORMS)
+    if cycle is not None:
+        check_choice("cycle", cycle, _FORMS)
+    terms = {"cycle_x": (cycle, weight_x, 2 * d), "cycle_z": (cycle, weight_z, 2 * k)}
+    if pairs is not None:
+        pairs = _check_pairs(pairs, d, k)
+        terms |= {"paired_x": (pairing, weight_x, d + k), "paired_z": (pairing, weight_z, d + k)}
+    laws = (
+        Implicit(networks.dense("decoder", decoder, k + k, d), k),
+        Implicit(networks.dense("encoder", encoder, d + k, k), k),
+    )
+    return _train(x, k, networks, laws, loss, terms, pairs, **training)
+
+
+def symmetric_vae(
+    x: Any,
+    latent: int = 2,
+    *,
+    likelihood: float = 0.1,
+    decoder: eqx.Module | None = None,
+    encoder: eqx.Module | None = None,
+    width: int = 64,
+    hidden: int = 2,
+    key: Array | int = 0,
+    **training: Any,
+) -> AdversarialModel:
+    """Learn a normal decoder and encoder by the symmetric KL divergence of their joint laws (Chen et al. 2018).
+
+    **Arguments:** `likelihood` is λ: more gives closer reconstructions, and standard deviations that are too small.
+    Take 0 to estimate them: in a linear model even 0.1 drives the smallest one to 0.
+    `decoder` and `encoder` give the means, from their input alone. The others are those of `alice`, but
+    `critic_steps` is 5 and `generator_steps` 1: this loss has no lower bound for a critic that does not keep up.
+
+    **Raises:** as `alice` does.
+    """
+    x, d, k, networks = _prepare(x, latent, width, hidden, key)
+    check_nonnegative("likelihood", likelihood)
+    laws = (
+        Gaussian(networks.dense("decoder", decoder, k, d), np.full(d, -1, x.dtype)),
+        Gaussian(networks.dense("encoder", encoder, d, k), np.full(k, -1, x.dtype)),
+    )
+    terms = {"likelihood": ("explicit", likelihood, 0)}
+    training = {"critic_steps": 5, "generator_steps": 1, **training}
+    return _train(x, k, networks, laws, "symmetric-kl", terms, None, **training)
+
+
+def gan(
+    x: Any,
+    latent: int = 2,
+    *,
+    loss: str = "gan",
+    decoder: eqx.Module | None = None,
+    width: int = 64,
+    hidden: int = 2,
+    key: Array | int = 0,
+    **training: Any,
+) -> AdversarialModel:
+    """Learn a generator without an encoder: a GAN (Goodfellow et al. 2014), or with another `loss` an f-GAN.
+
+    **Arguments:** those of `alice`, but `decoder` takes a code alone, `critic` takes a sample alone, and
+    `generator_steps` is 1.
+
+    **Raises:** as `alice` does.
+    """
+    x, d, k, networks = _prepare(x, latent, width, hidden, key)
+    laws = Implicit(networks.dense("decoder", decoder, k, d), 0), None
+    training.setdefault("generator_steps", 1)
+    return _train(x, k, networks, laws, loss, {}, None, **training)
+
+
+def _prepare(x: Any, latent: int, width: int, hidden: int, key: Any) -> tuple[np.ndarray, int, int, Networks]:
+    rows = as_rows("x", x, 2)
+    if not np.ptp(rows, axis=0).any():
+        raise InputError("x", f"{len(rows)} times the same sample", "samples that vary")
+    networks = Networks(random_numbers(key), rows.dtype, width, hidden)
+    return rows.reshape(np.shape(x)), rows.shape[1], check_size("latent", latent), networks
+
+
+def _check_pairs(pairs: Any, d: int, k: int) -> tuple[np.ndarray, np.ndarray]:
+    if not isinstance(pairs, tuple | list) or len(pairs) != 2:
+        raise InputError("pairs", trees.describe(pairs), "a tuple of samples and their codes, or None")
+    x, z = as_rows("pairs[0]", pairs[0], 1, d), as_rows("pairs[1]", pairs[1], 1, k)
+    if len(x) != len(z):
+        raise InputError("pairs", f"{len(x)} samples and {len(z)} codes", "one code for each sample")
+    return x, z
+
+
+def _train(
+    x: np.ndarray,
+    latent: int,
+    networks: Networks,
+    laws: tuple,
+    loss: str,
+    terms: dict[str, Any],
+    pairs: Any,
+    /,
+    *,
+    critic: Any = "network",
+    noise: float = 0.0,
+    critic_steps: int = 1,
+    generator_steps: int = 5,
+    batch_size: int = 128,
+    learning_rate: float = 1e-3,
+    steps: int = 2000,
+    **options: Any,
+) -> AdversarialModel:
+    """Play the game. `terms` has for each term its form, its weight, and the number of inputs of a critic for it."""
+    check_choice("loss", loss, LOSSES)
+    check_nonnegative("noise", noise)
+    turns = check_size("critic_steps", critic_steps, 1, 100), check_size("generator_steps", generator_steps, 1, 100)
+    size = check_size("batch_size", batch_size)
+    units = Units.of(rows := x.reshape(len(x), -1))
+    critics = {"joint": networks.critic(critic, rows.shape[1] + (0 if laws[1] is None else latent))}
+    weights = {}
+    for name, (form, weight, inputs) in terms.items():
+        if form is not None:
+            weights[name] = np.asarray(weight, x.dtype)
+            if form == "implicit" and weight > 0:
+                critics[name] = networks.critic("network", inputs)
+    samples = (units(rows),) if pairs is None else (units(rows), np.hstack([units(pairs[0]), pairs[1]], dtype=x.dtype))
+    uses = len(samples) + any(name.startswith("cycle") for name in weights)  # how often a loss draws from each law
+    normals = latent + uses * sum(law.noises for law in laws if law is not None)
+    game = JointMatching(samples, weights, np.asarray(noise, x.dtype) if noise else None, latent, normals, loss, size)
+    run = play(game, (critics, laws), learning_rate, steps, networks.rng, options, turns)
+    (decoder, encoder), examples = run.x[1], x[networks.rng.permutation(len(x))[:1000]]
+    return AdversarialModel(decoder, encoder, units, latent, examples, run.status, run.history)

@@ -1,0 +1,168 @@
+"""The game in which a decoder and an encoder make their joint laws of (x, z) alike, and the model that it leaves."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from typing import Any
+
+import equinox as eqx
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jaxtyping import Array, Float
+from scipy.spatial.distance import pdist, squareform
+
+from ..core.errors import FalllineError
+from ..core.status import Status
+from .critic import Game, Units, as_rows, batches, check_size, random_numbers, scores
+from .density_ratio import adversarial_loss
+
+__all__ = ["AdversarialModel", "Gaussian", "Implicit", "JointMatching"]
+
+
+class Implicit(eqx.Module):
+    """A conditional law that can only be sampled: a network of the condition and of `noises` normal numbers."""
+
+    network: Any
+    noises: int = eqx.field(static=True)
+
+    def __call__(self, given: Array, noise: Array) -> Array:
+        return self.network(jnp.concatenate([given, noise]))
+
+
+class Gaussian(eqx.Module):
+    """A normal conditional law: a network gives its mean, and each coordinate has a learned standard deviation."""
+
+    network: Any
+    log_spread: Any
+
+    @property
+    def noises(self) -> int:
+        return len(self.log_spread)
+
+    def __call__(self, given: Array, noise: Array) -> Array:
+        return self.network(given) + jnp.exp(self.log_spread) * noise
+
+    def log_density(self, given: Array, point: Array) -> Float[Array, ""]:
+        return jnp.sum(jax.scipy.stats.norm.logpdf(point, self.network(given), jnp.exp(self.log_spread)))
+
+
+class JointMatching(Game):
+    """The players are the critics, by the names of their terms, and the pair of decoder and encoder (None in a GAN).
+
+    `samples` has the data and, if there are any, the known pairs as rows (x, z). `weights` has the terms in use: one
+    with a critic is implicit, one without is a squared error. A row uses at most `normals` normal numbers.
+    """
+
+    samples: tuple
+    weights: dict[str, Any]
+    noise: Any
+    latent: int = eqx.field(static=True)
+    normals: int = eqx.field(static=True)
+    divergence: str = eqx.field(static=True)
+    batch_size: int = eqx.field(static=True)
+
+    def draw(self, key: Array) -> tuple:
+        first, second, third = jax.random.split(key, 3)
+        normals = jax.random.normal(first, (self.batch_size, self.normals), self.samples[0].dtype)
+        return batches(second, self.batch_size, *self.samples), normals, third
+
+    def loss(self, player: int, players: tuple, drawn: tuple) -> Float[Array, ""]:
+        critics, (decoder, encoder) = players
+        (x, *pairs), unused, key = drawn
+
+        def normal(rows: int, columns: int) -> Array:
+            nonlocal unused
+            taken, unused = jnp.hsplit(unused, [columns])
+            return taken[:rows]
+
+        def draw(law: Any, given: Array) -> Array:
+            return jax.vmap(law)(given, normal(len(given), law.noises))
+
+        def judged(name: str, real: list[Array], generated: list[Array]) -> Array:
+            rows = jnp.vstack([jnp.hstack(real), jnp.hstack(generated)])
+            if self.noise is not None:
+                rows += self.noise * jax.random.normal(key, rows.shape, rows.dtype)
+            q, p = jnp.split(jax.vmap(critics[name])(rows), [len(real[0])])
+            return -adversarial_loss(q, p, "js") if player == 0 else adversarial_loss(q, p, self.divergence)
+
+        z = normal(self.batch_size, self.latent)
+        x_of_z = draw(decoder, z)
+        if encoder is None:
+            return judged("joint", [x], [x_of_z])
+        z_of_x = draw(encoder, x)
+        total = judged("joint", [x, z_of_x], [x_of_z, z])
+
+        # For each term: what a critic sees beside the answer, the right answer, and the networks' answer.
+        terms = {}
+        if self.weights.keys() & {"cycle_x", "cycle_z"}:
+            terms |= {"cycle_x": (x, x, draw(decoder, z_of_x)), "cycle_z": (z, z, draw(encoder, x_of_z))}
+        if pairs:
+            a, b = jnp.hsplit(pairs[0], [x.shape[1]])
+            terms |= {"paired_x": (b, a, draw(decoder, b)), "paired_z": (a, b, draw(encoder, a))}
+        for name, (beside, right, answer) in terms.items():
+            if name in critics:
+                total += self.weights[name] * judged(name, [beside, right], [beside, answer])
+            elif name in self.weights and player == 1:
+                total += self.weights[name] * jnp.mean(jnp.sum((right - answer) ** 2, axis=1))
+        if "likelihood" in self.weights and player == 1:
+            likelihoods = jax.vmap(decoder.log_density)(z_of_x, x), jax.vmap(encoder.log_density)(x_of_z, z)
+            total -= self.weights["likelihood"] * sum(map(jnp.mean, likelihoods))
+        return total
+
+
+@dataclasses.dataclass(frozen=True, eq=False, repr=False)
+class AdversarialModel:
+    """A trained generator, with its encoder if it has one. Check `told_apart` and `reconstruction_error`.
+
+    **Fields:** `decoder` and `encoder`, modules of one row and its noise, for data in `units`; `latent`, the size of a
+    code; `examples`, up to 1,000 of the training samples; `status` and `history` of the run, whose `value` is the
+    critics' loss. A game has no test of convergence, so a complete run ends at its step limit.
+    """
+
+    decoder: Any
+    encoder: Any
+    units: Units
+    latent: int
+    examples: np.ndarray
+    status: Status
+    history: dict[str, Any]
+
+    def sample(self, count: int, key: Array | int = 0) -> np.ndarray:
+        """New samples, of shape (count, ...) like the data."""
+        codes = random_numbers(key).normal(size=(check_size("count", count, 1, 10**8), self.latent))
+        return self.decode(codes.astype(self.examples.dtype), key)
+
+    def decode(self, z: Any, key: Array | int = 0) -> np.ndarray:
+        """A draw of x for each code in `z`, of shape (n, latent)."""
+        rows = _drawn(self.decoder, as_rows("z", z, 1, self.latent), random_numbers(key).spawn(2)[0])
+        return (self.units.center + self.units.spread * rows).reshape(-1, *self.examples.shape[1:])
+
+    def encode(self, x: Any, key: Array | int = 0) -> Float[np.ndarray, "n latent"]:
+        """A draw of the code for each sample in `x`, of shape (n, ...)."""
+        if self.encoder is None:
+            raise FalllineError("a GAN has no encoder; `alice` and `symmetric_vae` train one")
+        rows = self.units(as_rows("x", x, 1, math.prod(self.examples.shape[1:])))
+        return _drawn(self.encoder, rows, random_numbers(key).spawn(2)[1])
+
+    @property
+    def reconstruction_error(self) -> float:
+        """The squared error of encoding and decoding `examples`, over their variance: 2 if the codes say nothing."""
+        return float(np.mean(((self.decode(self.encode(self.examples)) - self.examples) / self.units.spread) ** 2))
+
+    @property
+    def told_apart(self) -> float:
+        """How often the nearest neighbor, among `examples` and as many samples, is of one's own kind: 0.5 is ideal."""
+        n = len(self.examples)
+        apart = squareform(pdist(np.concatenate([self.examples, self.sample(n)]).reshape(2 * n, -1)))
+        np.fill_diagonal(apart, np.inf)
+        return float(np.mean(apart.argmin(axis=1) // n == np.arange(2 * n) // n))
+
+    def __repr__(self) -> str:
+        error = "" if self.encoder is None else f"; reconstruction error {self.reconstruction_error:.2%}"
+        return f"<AdversarialModel: {self.status}; {self.told_apart:.0%} told apart (50% is ideal){error}>"
+
+
+def _drawn(law: Any, given: np.ndarray, rng: np.random.Generator) -> np.ndarray:
+    return np.asarray(scores(law, given, rng.normal(size=(len(given), law.noises)).astype(given.dtype)))
