@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+from conformance.checks import chunks_of
 from fallline import RunError
 from fallline.inference.critic import Game, play
 
@@ -31,7 +32,7 @@ def test_players_take_steps_of_adam_in_turn():
 
 
 def test_an_interrupted_game_resumes(tmp_path):
-    with pytest.warns(UserWarning, match="interrupted"):
+    with pytest.warns(UserWarning, match="interrupted"), chunks_of(0.0):
         broken = run(1e-5, 5000, checkpoint=tmp_path, callback=lambda progress: True)
     assert broken.steps < 5000
     np.testing.assert_array_equal(run(1e-5, 5000, checkpoint=tmp_path).x, run(1e-5, 5000).x)

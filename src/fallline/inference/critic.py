@@ -171,8 +171,8 @@ def play(
     run = minimize(game, x, solver, steps=steps, stop=None, every=50, key=int(rng.integers(2**31)), **options)
     if run.status.ending is Ending.DIVERGED:
         raise RunError(f"the training {run.status}: a loss is not finite. Try a learning_rate below {learning_rate:g}")
-    if run.status.ending is Ending.INTERRUPTED:
-        warn(f"steps: the training was interrupted after {int(run.steps)} of {steps}; the result is from that point")
+    if run.status.ending is not Ending.STEP_LIMIT:
+        warn(f"steps: the training ended after {int(run.steps)} of {steps}: {run.status.name}. {run.status.advice}")
     return dataclasses.replace(run, x=rebuild(run.x if run.state.kept is None else run.state.kept))
 
 

@@ -185,7 +185,8 @@ def log_ratio(
     """Learn log q/p from samples `x` of q and `y` of p, by telling them apart (Chen et al. 2018).
 
     A quarter of the rows is held out for the divergences. An eighth guards against overfitting: the result is the
-    last critic that is about as good on them as the best one.
+    last critic that is about as good on them as the best one. If that is the first, which is 0, all divergences are
+    exactly 0: the laws are alike, or there are too few rows, or `learning_rate` is too large.
 
     **Arguments:**
     - `x`, `y`: of shapes (n, ...) and (m, ...); n and m may differ.

@@ -74,7 +74,7 @@ class JointMatching(Game):
 
         def normal(rows: int, columns: int) -> Array:
             nonlocal unused
-            taken, unused = jnp.hsplit(unused, [columns])
+            taken, unused = jnp.split(unused, [columns], axis=1)
             return taken[:rows]
 
         def draw(law: Any, given: Array) -> Array:
@@ -99,7 +99,7 @@ class JointMatching(Game):
         if self.weights.keys() & {"cycle_x", "cycle_z"}:
             terms |= {"cycle_x": (x, x, draw(decoder, z_of_x)), "cycle_z": (z, z, draw(encoder, x_of_z))}
         if pairs:
-            a, b = jnp.hsplit(pairs[0], [x.shape[1]])
+            a, b = jnp.split(pairs[0], [x.shape[1]], axis=1)
             terms |= {"paired_x": (b, a, draw(decoder, b)), "paired_z": (a, b, draw(encoder, a))}
         for name, (beside, right, answer) in terms.items():
             if name in critics:
