@@ -36,9 +36,10 @@ UNEVEN = 30.0  # ratio of the sizes of inputs (LeCun et al., Efficient BackProp,
 HALVED = 0.5  # of the loss: a trial gains more (measured)
 NOISY = 7.0  # noise over slope, squared, from which on the batch is to blame, and not the rate (measured)
 MATTERS = 0.02  # of the loss of a network whose weights are all 0: smaller gains are no fault (measured)
-REGAINED = 0.1  # of the same: a trial gains more where a rate or a batch does harm (measured)
+REGAINED = 0.07  # of the same: a trial gains more where a rate or a batch does harm (measured)
 LINEAR = 4.0  # times as far down with ten times the rate; 10 where the loss is linear in the step
 HEAVY = 0.2  # weight decay as a penalty, as a part of the loss (measured)
+COSTLY = 0.08  # the same, as a part of what a training that has leveled off has gained (measured)
 LOWER = 0.02  # decrease of the loss along the most negative curvature (measured)
 
 _PROBES, _CURVATURE_BATCHES, _SAME = 8, 4, 1e-3
@@ -200,8 +201,8 @@ def diagnose(
     **Arguments:**
     - `loss`: `loss(model, batch, key)` returns the mean loss over a batch; `key` is for dropout and may be left out.
     - `model`: an Equinox or Flax NNX model, or any pytree of parameters, as it is now.
-    - `batches`: a sequence of batches or a loader, with the batch size of the training. Up to 64 are read; 20 are
-      enough.
+    - `batches`: a sequence of batches or a loader, with the batch size of the training. 20 are enough. Up to 64 are
+      read, or of small ones up to 512, until there are 2,048 examples.
     - `optimizer`, `optimizer_state`: the Optax transformation and its present state, or Flax NNX's `Optimizer`. Without
       a state it begins anew; without an optimizer only the model is examined.
     - `steps`: the length of each trial, in steps of the optimizer; 0 for none.
@@ -381,7 +382,10 @@ def _findings(found: Diagnosis, training: Training) -> list[Finding]:
     blocking = _blocking(found.layers, found.noise_ratio)
     if blocking is not None:  # then the rest says nothing
         return [*_inputs(found, training), *_dead(found, blocking)]
-    rules = _inputs, _copies, _noise, _decay, _slow, _curvature
+    # Decay makes weights small, and so steps large beside them. Steps that do damage make weights and penalty large.
+    layer = _most_dead(found.layers)
+    is_damaged = layer.dead >= KILLED / 2 * layer.units or found.loss.value >= found.uninformed
+    rules = _inputs, _copies, *((_noise, _decay) if is_damaged else (_decay, _noise)), _slow, _curvature
     return [finding for rule in rules for finding in rule(found, training)]
 
 
@@ -496,7 +500,9 @@ def _too_large(found: Diagnosis, trials: Mapping[str, Trial], prefix: str = "") 
         value, error = trials[name].gain
         gains[name] = value if value - 2 * error > 0 and value >= MATTERS * found.uninformed else 0.0
     best, end = max(gains, key=gains.__getitem__), trials[AS_IT_IS].loss
-    least = min(REGAINED * found.uninformed, HALVED * abs(end.value))
+    least = REGAINED * found.uninformed
+    if abs(found.loss.value) > MATTERS * found.uninformed:  # a loss that is next to 0 doubles by chance
+        least = min(least, HALVED * abs(end.value))
     if np.isfinite(end.value) and gains[best] <= least:
         return []
     diverged = trials[LARGER].loss.value > max(found.uninformed, trials["now"].loss.value)
@@ -522,8 +528,11 @@ def _cause(found: Diagnosis, said: str, is_noise: bool, value: float, threshold:
     return Finding(name, said, advice, value, threshold, _MEASURED)
 
 
-def _decay(found: Diagnosis, _: Training) -> list[Finding]:
-    least = max(HEAVY * abs(found.loss.value), MATTERS * found.uninformed)
+def _decay(found: Diagnosis, training: Training) -> list[Finding]:
+    least, gained = HEAVY * abs(found.loss.value), found.uninformed - found.loss.value
+    if found.trials and gained > REGAINED * found.uninformed and not _slow(found, training):
+        least = min(least, COSTLY * gained)  # on noisy data most of the loss stays, whatever one does
+    least = max(least, MATTERS * found.uninformed)
     if found.penalty is None or not found.penalty > least:
         return []
     said = f"weight decay acts like a penalty of {found.penalty:.2g} on the weights, beside a loss of {found.loss}"

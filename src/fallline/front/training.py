@@ -28,7 +28,8 @@ from ..parts.optimizer_response import Response, optimizer_response
 
 __all__ = ["Layer", "Run", "Training", "failure", "read_batches"]
 
-_MOST_BATCHES, _MOST_BYTES = 64, 2**30
+_BATCHES, _ROWS = 64, 2048  # both are read: the loss of a few small batches is too noisy to compare trials by
+_MOST_BATCHES, _MOST_BYTES = 512, 2**30
 _EXPECTED = (
     "a function of the model and a batch; where the model is in training mode (dropout), of a key too: or else call "
     "`model.eval()` or `equinox.nn.inference_mode(model)`"
@@ -160,7 +161,7 @@ def read_batches(batches: Any) -> list[Any]:
         inputs.check_finite(f"batches[{i}]", batch)
         found.append(batch)
         nbytes += sum(leaf.nbytes for leaf in jax.tree.leaves(batch))
-        if nbytes > _MOST_BYTES:
+        if nbytes > _MOST_BYTES or len(found) >= max(_BATCHES, _ROWS / _rows(batch)):
             break
     if not found:
         raise InputError("batches", "no batch", expected)
