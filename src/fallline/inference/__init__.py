@@ -12,22 +12,35 @@ from .adversarial_risk import (
     transformed_loss,
     tree_transform,
 )
+from .choices import Strategy, strategy
+from .objectives import elbo, iwelbo, marginal, p_wake, q_wake
+from .programmable_vi import VariationalFit, expectation, fit
 from .sgld_generalization import GeneralizationBound, examples_needed, running_bound, sghmc, sgld, sgld_generalization
 
 __all__ = [
     "AdversarialRisk",
     "GeneralizationBound",
     "MonotoneNetwork",
+    "Strategy",
+    "VariationalFit",
     "adversarial_risk",
+    "elbo",
     "examples_needed",
+    "expectation",
+    "fit",
     "from_mlp",
     "interval",
+    "iwelbo",
+    "marginal",
     "monotone_network",
+    "p_wake",
     "projected_gradient_attack",
+    "q_wake",
     "running_bound",
     "sghmc",
     "sgld",
     "sgld_generalization",
+    "strategy",
     "supremum_transform",
     "transformed_loss",
     "tree_transform",

@@ -1,10 +1,16 @@
 """Surrogate losses: functions of random choices whose derivatives are right on average.
 
 The gradient of E f(z), with z drawn from p, has a term f(z) ∇log p(z) that differentiating one draw of f misses.
-The functions here leave the value of a draw as it is and add that term to its derivatives of every order.
+The score surrogate leaves the value of a draw as it is and adds that term to its derivatives of every order.
 
-Source: Foerster et al., "DiCE: The Infinitely Differentiable Monte Carlo Estimator", ICML 2018.
+A measure-valued derivative gets the same term from other draws. Its rule gives alternatives z_a to z, and weights c_a
+whose value is 0. Then f(z) + Σ_a c_a (f(z_a) − f(z)) has the right first derivative on average.
+
+Source: Foerster et al., "DiCE: The Infinitely Differentiable Monte Carlo Estimator", ICML 2018; Mohamed et al.,
+"Monte Carlo Gradient Estimation in Machine Learning", JMLR 2020, section 6.
 """
+
+import math
 
 import jax
 import jax.numpy as jnp
@@ -24,3 +30,26 @@ def score_surrogate(value: Array, log_probability: Array, baseline: ArrayLike = 
     """
     factor = score_factor(log_probability)
     return factor * value + (1 - factor) * jax.lax.stop_gradient(baseline)
+
+
+def bernoulli_alternatives(value: Array, probability: Array) -> tuple[Array, Array]:
+    """The other side of each coin and its weight, both of shape `(1, *value.shape)`: d/dp = f(1) − f(0)."""
+    return (1 - value)[None], ((1 - 2 * value) * _change(probability))[None]
+
+
+def normal_alternatives(key: Array, mean: Array, scale: Array) -> tuple[Array, Array]:
+    """Three alternatives to each normal draw z and their weights, both of shape `(3, *mean.shape)`.
+
+    d/dμ = (f(μ + σW) − f(μ − σW)) / (σ √(2π)) and d/dσ = (f(μ + σM) − f(z)) / σ, where W has Rayleigh's law and M the
+    double-sided law of Maxwell. `scale` has the shape of `mean`.
+    """
+    a, b, c = jax.random.normal(key, (3, *mean.shape), mean.dtype)
+    rayleigh, maxwell = jnp.sqrt(a**2 + b**2), jnp.sign(c) * jnp.sqrt(a**2 + b**2 + c**2)
+    shift = _change(mean) / math.sqrt(2 * math.pi)
+    alternatives = jax.lax.stop_gradient(mean + scale * jnp.stack([rayleigh, -rayleigh, maxwell]))
+    return alternatives, jnp.stack([shift, -shift, _change(scale)]) / jax.lax.stop_gradient(scale)
+
+
+def _change(parameter: Array) -> Array:
+    """Zero, with the derivative of the parameter."""
+    return parameter - jax.lax.stop_gradient(parameter)

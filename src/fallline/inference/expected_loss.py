@@ -1,0 +1,78 @@
+"""A loss that is known only through random estimates, as a problem for `minimize`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, ClassVar
+
+import equinox as eqx
+import jax
+from jaxtyping import Array, Float, PyTree
+
+from ..core.calls import Calls
+from ..core.errors import check_choice, warn
+from ..core.loop import minimize
+from ..core.problem import Problem
+from ..core.program import Program, trace
+from ..core.solution import Solution
+from ..core.solver import Solver
+from ..core.status import Ending
+
+_OF_MINIMIZE = ("stop", "record", "every", "callback", "checkpoint", "progress")
+
+
+class Traced(eqx.Module):
+    """A function, traced at the shapes of `args`. Equal programs share compiled code, whatever arrays they captured.
+
+    `written` is a pytree with the user's functions: they tell programs apart where the operations do not.
+    """
+
+    program: Program = eqx.field(static=True)
+    consts: list[Any]
+
+    def __init__(self, fn: Callable[..., Any], *args: Any, written: PyTree):
+        self.program, self.consts = trace(fn, *args, owner=Traced, static=written)
+
+    @jax.jit
+    def __call__(self, *args: Any) -> Any:
+        return self.program(self.consts, *args)
+
+
+class ExpectedLoss(Problem):
+    """The mean of `estimate(x, key)` over keys. Its `value` is the estimate for one fixed key."""
+
+    oracles: ClassVar[frozenset[str]] = frozenset({"value", "gradient", "minibatch"})
+    measures: ClassVar[tuple[str, ...]] = ("value",)
+    measuring: ClassVar[Calls] = Calls(value=1)
+
+    estimate: Callable[[PyTree, Array], Array]
+    key: Array
+
+    @property
+    def random(self) -> bool:
+        return True
+
+    def value(self, x: PyTree) -> Float[Array, ""]:
+        return self.estimate(x, self.key)
+
+    def measure(self, x: PyTree) -> dict[str, Array]:
+        return {"value": self.value(x)}
+
+    def minibatch(self, x: PyTree, key: Array) -> tuple[Float[Array, ""], PyTree]:
+        return jax.value_and_grad(lambda x: self.estimate(x, key))(x)
+
+
+def check_options(options: Mapping[str, Any]) -> None:
+    """Refuse what a driver cannot pass on to `minimize`."""
+    for name in options:
+        check_choice("option", name, _OF_MINIMIZE)
+
+
+def descend(problem: Problem, x: PyTree, solver: Solver, steps: int, key: Array, **options: Any) -> Solution:
+    """`minimize`, with a record every 50 steps of a random problem, and with a warning if the run diverges."""
+    options.setdefault("every", 50 if problem.random else 1)
+    run = minimize(problem, x, solver, steps=steps, key=key, **options)
+    if run.status.ending is Ending.DIVERGED:
+        advice = run.status.advice if run.steps else "the objective is not finite at the start"
+        warn(f"training {run.status}: {advice}")
+    return run

@@ -1,0 +1,401 @@
+"""Programmable variational inference: unbiased gradients of any objective that is a probabilistic program.
+
+Model, guide and objective are NumPyro programs. Each random choice v, with the law D(p), has a strategy that turns the
+result l(v) of the rest of the program into an estimate of the derivative of E l(v):
+
+    reparam, implicit   d l(g(p, ε)),  where v = g(p, ε)
+    reinforce           d l(v) + (l(v) − b) d log D(v; p)
+    enum                d Σ_v D(v; p) l(v)
+    mvd                 d l(v) + (l(1) − l(0)) dp  for a coin; three other values of l for a normal law
+
+| paper                              | here                                              |
+|------------------------------------|---------------------------------------------------|
+| 𝔼, and its derivative by ADEV      | `expectation`, and `jax.grad` of it               |
+| a primitive such as flip_enum      | a site's name in `strategies`                     |
+| baseline b, average                | `strategy(name, baseline=…, average=…)`           |
+| minibatch                          | `numpyro.plate(…, subsample_size=…)`              |
+| sim, density                       | `objectives.simulate`, `objectives.log_density`   |
+| marginal, normalize                | `marginal`, `objectives.resample`                 |
+
+Source: M. R. Becker, A. K. Lew, X. Wang, M. Ghavami, M. Huot, M. C. Rinard and V. K. Mansinghka, *Probabilistic
+Programming with Programmable Variational Inference*, PLDI 2024 (arXiv 2406.15742).
+
+Guarantee: value and gradient are unbiased for any mix of strategies, if they are integrable and the result has no jump
+as a function of a reparametrized choice.
+
+Departures: there is no language of its own and no transformation into continuations. The program is run again with the
+same noise and one choice changed, and the results form a surrogate for JAX's reverse mode. The paper's types rule out
+a jump after a reparametrized choice; here nothing does, so give a choice that is compared with a threshold
+`"reinforce"` or `"mvd"`. The rows of a plate are taken to be independent, as NumPyro defines: for the built-in
+objectives they are all enumerated at once, and each has its own score term.
+
+Use it for discrete choices, for guides with hidden choices, and for objectives of your own. Enumerated choices multiply
+the cost, so for long chains of them, as in a hidden Markov model, NumPyro's `TraceEnum_ELBO` is the better tool.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import math
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import equinox as eqx
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jaxtyping import Array, Float
+
+from ..core import inputs, trees
+from ..core.errors import FalllineError, InputError, RunError, check_choice, check_count, in_one_line
+from ..core.optimizer import optimizer
+from ..core.setup import check_key
+from ..core.solution import Solution
+from ..core.solver import Solver
+from ..parts.surrogates import score_factor
+from .choices import ENUMERATING, Choice, Run, Strategy, Term, as_strategies, load_numpyro
+from .expected_loss import ExpectedLoss, Traced, check_options, descend
+from .objectives import Program, elbo, resample
+
+__all__ = ["VariationalFit", "expectation", "fit"]
+
+_MOST_BRANCHES = 2**20
+_AT_ONCE = 100  # runs of a program in one `vmap`, where there may be many
+
+# ---- the estimator ---------------------------------------------------------------------------------
+
+
+def expectation(program: Callable[[], Any], key: Any, strategies: Mapping[str, Any] | None = None) -> Float[Array, ""]:
+    """An unbiased estimate of the mean result of a random program, whose gradient is unbiased too.
+
+    It works inside `jit`, `vmap` and `grad`: `jax.grad(lambda t: expectation(lambda: program(t), key))(t)`.
+
+    **Arguments:**
+    - `program`: a function without arguments that calls `numpyro.sample` and returns a real scalar.
+    - `key`: of `jax.random`, or a seed.
+    - `strategies`: a `strategy`, or its name, by the name of a site. The other sites have `"reparam"` if their law
+      allows it, and else `"reinforce"`.
+
+    **Raises:** `InputError` for a strategy that does not fit its site or names none, for a name that is used twice, for
+    a result that is no scalar, and for more than 2²⁰ combinations of enumerated values.
+    """
+    if not callable(program):
+        raise InputError("program", trees.describe(program), "a function without arguments")
+    start = functools.partial(Run, check_key(key, "expectation"), as_strategies(strategies))
+    first = start()
+    terms = first.terms(program)
+    for site in first.strategies:
+        check_choice("strategies", site, first.drawn)
+    if not first.choices and not first.averages:
+        return _by_row(terms, None)
+    plate = _independent_plate(program, start, first.choices, terms)
+
+    def replay(picks: dict, repeats: dict) -> tuple[Array, dict[int, Choice]]:
+        run = start(picks, repeats)
+        return _weighted(_by_row(run.terms(program), plate), run.choices, plate), run.choices
+
+    def branch(picks: dict, repeats: dict) -> Array:
+        result, choices = replay(picks, repeats)
+        total = jnp.sum(result)
+        for number, choice in choices.items():
+            if choice.strategy == "mvd":
+                total += _measure_valued(choice, plate, lambda p, n=number: replay(picks | {n: p}, repeats)[0] - result)
+        return total
+
+    estimate, branches = branch, 1
+    for number, choice in reversed(first.choices.items()):
+        if choice.strategy in ENUMERATING:
+            shape = _entries(choice, plate)
+            branches *= choice.options ** math.prod(shape)
+            if branches > _MOST_BRANCHES:
+                got = f"{choice.options} values for each of {math.prod(shape)} entries that act together"
+                expected = f"at most {_MOST_BRANCHES} combinations over all sites: take 'mvd' or 'reinforce'"
+                raise InputError(f"strategies[{choice.site!r}]", got, expected)
+            estimate = functools.partial(_enumerated, estimate, number, choice, shape)
+    for number, count in reversed(first.averages.items()):
+        estimate = functools.partial(_averaged, estimate, number, count)
+    return estimate({}, {})
+
+
+def _weighted(result: Array, choices: Mapping[int, Choice], plate: str | None) -> Array:
+    """The result of each row with its score terms, times the probability of its enumerated values."""
+    log_weight = score = control = jnp.zeros_like(result)
+    for choice in choices.values():
+        if choice.strategy in ENUMERATING:
+            log_weight += choice.log_probability.by_row(plate)
+        elif choice.control is not None:
+            score += choice.log_probability.by_row(plate)
+            control += choice.control.by_row(plate) / result.size
+    result = jnp.where(jnp.isneginf(log_weight), 0, result)  # 0 log 0 = 0
+    return jnp.exp(log_weight) * (score_factor(score) * result + control)
+
+
+def _enumerated(rest: Any, number: int, choice: Choice, shape: tuple[int, ...], picks: dict, repeats: dict) -> Array:
+    """The sum over all values of a choice. The digits of the branch's number say which value each entry has."""
+    places = choice.options ** np.arange(math.prod(shape)).reshape(shape)
+
+    def one(index: Array) -> Array:
+        return rest(picks | {number: index // places % choice.options}, repeats)
+
+    indices = jnp.arange(choice.options**places.size)
+    if choice.strategy == "enum":
+        return jnp.sum(jax.vmap(one)(indices))
+    return jnp.sum(jax.lax.map(eqx.filter_checkpoint(one), indices))
+
+
+def _averaged(rest: Any, number: int, count: int, picks: dict, repeats: dict) -> Array:
+    return jnp.mean(jax.vmap(lambda index: rest(picks, repeats | {number: index}))(jnp.arange(count)))
+
+
+def _measure_valued(choice: Choice, plate: str | None, change: Callable[[Array], Array]) -> Array:
+    """Σ weight · (l(alternative) − l(v)), over the alternatives to each entry of a choice."""
+    shape, axis = _entries(choice, plate), choice.log_probability.axis(plate)
+    entries = np.arange(math.prod(shape)).reshape(shape)
+
+    def one(index: Array) -> Array:
+        changed = change(jnp.where(entries == index % entries.size, index // entries.size, -1))
+        return jax.lax.stop_gradient(jnp.sum(changed) if axis is None else changed)
+
+    changes, weights = _mapped(one, jnp.arange(choice.options * entries.size)), jnp.stack(choice.weights)
+    return jnp.vdot(weights if axis is None else jnp.moveaxis(weights, axis, -1), changes)
+
+
+def _independent_plate(program: Any, start: Any, choices: Mapping[int, Choice], terms: list[Term]) -> str | None:
+    """The largest plate whose choices act on their own rows only, and on nothing outside it."""
+
+    def outside(plate: str, pick: Array) -> list[Term]:
+        inside = {n: c.log_probability for n, c in choices.items() if c.log_probability.axis(plate) is not None}
+        run = start({number: jnp.full(term.value.shape, pick) for number, term in inside.items()})
+        found = run.terms(program) + [choice.log_probability for choice in run.choices.values()]
+        return [term for term in found if term.axis(plate) is None]
+
+    sizes = {name: term.value.shape[axis] for term in terms for name, axis in term.plates}
+    plates = {name for choice in choices.values() for name, _ in choice.log_probability.plates if name in sizes}
+    for plate in sorted(plates, key=lambda name: (-sizes[name], name)):
+        try:
+            jax.eval_shape(jax.vmap(functools.partial(outside, plate), out_axes=None), np.zeros(2, np.int32))
+        except ValueError:  # `vmap` found a result that depends on its argument
+            continue
+        return plate
+    return None
+
+
+def _entries(choice: Choice, plate: str | None) -> tuple[int, ...]:
+    """The shape of a choice for one row."""
+    shape, rows = choice.log_probability.value.shape, choice.log_probability.axis(plate)
+    return tuple(1 if axis == rows else size for axis, size in enumerate(shape, -len(shape)))
+
+
+def _by_row(terms: list[Term], plate: str | None) -> Array:
+    """The sum of the terms for each row. The rows share equally what is outside the plate."""
+    sums = [term.by_row(plate) for term in terms]
+    rows = max(a.size for a in sums)
+    return functools.reduce(jnp.add, [a if a.size == rows else a / rows for a in sums])
+
+
+def _mapped(fn: Callable[[Array], Any], over: Array) -> Any:
+    return jax.vmap(fn)(over) if len(over) <= _AT_ONCE else jax.lax.map(fn, over, batch_size=_AT_ONCE)
+
+
+# ---- training --------------------------------------------------------------------------------------
+
+
+@dataclasses.dataclass(frozen=True)
+class _Programs:
+    """What the user wrote, as functions of the parameters `x` without their constraints."""
+
+    model: Program
+    guide: Program
+    objective: Program
+    strategies: dict[str, Strategy]
+    data: tuple
+
+    def first(self, key: Array) -> tuple[dict[str, Any], dict[str, Any]]:
+        """The first `x`, and the constraints by name."""
+        numpyro, x, constraints = load_numpyro(), {}, {}
+
+        def note(site: dict[str, Any]) -> Any:
+            if site["type"] != "param":
+                return None
+            name, constraint = site["name"], site["kwargs"].get("constraint")
+            if name not in x and (value := site["fn"](*site["args"], **site["kwargs"])) is not None:
+                value = jax.tree.map(lambda a: 1.0 * jnp.asarray(a), value)
+                x[name] = value if constraint is None else numpyro.distributions.biject_to(constraint).inv(value)
+                constraints[name] = constraint
+            return _constrained(x[name], constraints[name]) if name in x else None
+
+        program = numpyro.handlers.substitute(self.result, substitute_fn=note)
+        Run(key, self.strategies, is_first=True).terms(program)
+        return trees.strongly_typed(x), constraints
+
+    def result(self) -> Any:
+        return self.objective(self.model, self.guide, *self.data)
+
+    def estimate(self, params: dict[str, Any], key: Array) -> Array:
+        return expectation(_with_params(self.result, params), key, self.strategies)
+
+    def traced(self, fn: Callable[..., Any], *args: Any) -> Traced:
+        return _guarded(
+            lambda: Traced(lambda *args: fn(*args), *args, written=(self.model, self.guide, self.objective))
+        )
+
+
+@dataclasses.dataclass(frozen=True, repr=False)
+class VariationalFit:
+    """What `fit` found.
+
+    **Fields:** `params`, the parameters by name, as NumPyro's `Predictive` takes them; `run`, the `Solution` of the
+    training. Its `value` is minus the objective, always estimated with the same noise, and its `x` has the parameters
+    without their constraints.
+    """
+
+    params: dict[str, Any]
+    run: Solution
+    _programs: _Programs
+
+    def estimate(
+        self, samples: int = 1000, *, objective: Program | None = None, data: Any = None, key: Any = 1
+    ) -> tuple[float, float]:
+        """The mean of so many new estimates of the objective, and its standard error.
+
+        Another `objective` is estimated by plain draws, without the strategies. `data` may be other data.
+
+        **Raises:** `InputError` as `fit`; `RunError` if an estimate is not finite.
+        """
+        check_count("samples", samples, 2)
+        programs = self._on(data)
+        if objective is not None:
+            programs = dataclasses.replace(programs, objective=objective, strategies={})
+        values = np.asarray(self._repeated(programs, programs.estimate, samples, key), np.float64)
+        return float(values.mean()), float(values.std(ddof=1) / math.sqrt(samples))
+
+    def sample(self, samples: int = 1000, *, particles: int = 1, data: Any = None, key: Any = 1) -> dict[str, Array]:
+        """Draws of the model's unobserved sites by name, of shape `(samples, …)`, for all rows of the data.
+
+        Each is resampled from so many `particles` of the guide. After training with `iwelbo` use at least as many as
+        there: such a guide is a good proposal, and may itself be far from the posterior.
+
+        **Raises:** `InputError` as `fit`; `RunError` if the model rules out all particles of a draw.
+        """
+        check_count("samples", samples, 1)
+        programs = self._on(data)
+        program = functools.partial(resample, programs.model, programs.guide, *programs.data, particles=particles)
+
+        def one(params: dict[str, Any], key: Array) -> Any:
+            return Run(key, {}, is_whole=True)(_with_params(program, params))
+
+        return self._repeated(programs, one, samples, key)[0]
+
+    def _on(self, data: Any) -> _Programs:
+        return self._programs if data is None else dataclasses.replace(self._programs, data=_as_data(data))
+
+    def _repeated(self, programs: _Programs, fn: Callable[..., Any], samples: int, key: Any) -> Any:
+        def many(params: dict[str, Any], key: Array) -> Any:
+            return _mapped(functools.partial(fn, params), jax.random.split(key, int(samples)))
+
+        key = check_key(key, "a guide")
+        found = programs.traced(many, self.params, key)(self.params, key)
+        if not all(np.isfinite(a).all() for a in jax.tree.leaves(found)):
+            raise RunError("a result is not finite: check that the model allows the data and all that the guide draws")
+        return found
+
+    def __repr__(self) -> str:
+        first, last = -float(self.run.history.get("value", [math.nan])[0]), -float(self.run.value)
+        start = "" if math.isnan(first) else f", from {first:.5g}"
+        return f"{self.run.status}\nobjective about {last:.5g}{start}\nparameters: {', '.join(self.params)}"
+
+
+def fit(
+    model: Program,
+    guide: Program,
+    data: Any = (),
+    *,
+    strategies: Mapping[str, Any] | None = None,
+    objective: Program | None = None,
+    samples: int = 8,
+    solver: Solver | None = None,
+    steps: int = 2000,
+    key: Any = 0,
+    **options: Any,
+) -> VariationalFit:
+    """Fit the parameters of a NumPyro guide and model by maximizing a variational objective.
+
+    **Arguments:**
+    - `model`, `guide`: NumPyro programs, whose `numpyro.param` sites are trained. The guide may be one of NumPyro's
+      automatic ones, or a `marginal`. A plate with a `subsample_size` gives minibatches.
+    - `data`: the argument of both programs, or a tuple of their arguments.
+    - `strategies`: as for `expectation`, such as `{"z": "enum"}`.
+    - `objective`: `elbo()` by default; `iwelbo`, `p_wake`, `q_wake`, or a function `objective(model, guide, *data)` in
+      the words of `fallline.inference.objectives`.
+    - `samples`: the number of independent estimates that a step averages.
+    - `solver`: one for minibatches; by default `optimizer(optax.adam, learning_rate=0.01)`.
+    - `steps`: the step limit; `key`: of `jax.random`, or a seed.
+    - `options`: `stop`, `record`, `every` (50 by default), `callback`, `checkpoint`, `progress`, as for `minimize`.
+
+    **Returns:** a `VariationalFit`. Nobody knows the exact gradient, so the run ends at its step limit. A run that
+    diverges warns, and holds the last finite parameters.
+
+    **Raises:** `InputError` before the training is compiled: as `expectation`, for sites of guide and model that do not
+    match, for data that are not finite, for programs without parameters, and if NumPyro is not installed.
+    """
+    objective = elbo() if objective is None else objective
+    for name, program in (("model", model), ("guide", guide), ("objective", objective)):
+        if not callable(program):
+            raise InputError(name, trees.describe(program), "a NumPyro program")
+    check_count("samples", samples, 1)
+    check_count("steps", steps, 0)
+    check_options(options)
+    programs = _Programs(model, guide, objective, as_strategies(strategies), _as_data(data))
+    of_start, of_value, of_steps = jax.random.split(check_key(key, "fit"), 3)
+    with load_numpyro().handlers.seed(rng_seed=of_start):
+        _guarded(lambda: guide(*programs.data))  # an automatic guide sets itself up, which must not be traced
+    x, constraints = programs.traced(programs.first, of_start)(of_start)
+    if not jax.tree.leaves(x):
+        raise InputError("guide", "programs without parameters", "at least one `numpyro.param`")
+    for name in x:
+        if not all(np.isfinite(a).all() for a in jax.tree.leaves(x[name])):
+            raise InputError(
+                f"parameter {name!r}", "a start that is not allowed", "finite numbers inside its constraint"
+            )
+
+    def params(x: dict[str, Any]) -> dict[str, Any]:
+        return {name: _constrained(x[name], constraints[name]) for name in x}
+
+    def loss(x: dict[str, Any], key: Array) -> Array:
+        return -jnp.mean(jax.vmap(functools.partial(programs.estimate, params(x)))(jax.random.split(key, int(samples))))
+
+    solver = optimizer(optax.adam, learning_rate=0.01) if solver is None else solver
+    run = descend(ExpectedLoss(programs.traced(loss, x, of_value), of_value), x, solver, steps, of_steps, **options)
+    return VariationalFit(params(run.x), run, programs)
+
+
+def _constrained(value: Any, constraint: Any) -> Any:
+    return value if constraint is None else load_numpyro().distributions.biject_to(constraint)(value)
+
+
+def _with_params(program: Program, params: Mapping[str, Any]) -> Program:
+    def value(site: dict[str, Any]) -> Any:
+        return params.get(site["name"]) if site["type"] == "param" else None
+
+    return load_numpyro().handlers.substitute(program, substitute_fn=value)
+
+
+def _as_data(data: Any) -> tuple:
+    """The arguments of the programs, with JAX's arrays, which a random minibatch can index."""
+    data = tuple(map(inputs.as_arrays, data if type(data) is tuple else (data,)))
+    inputs.check_finite("data", data)
+    return jax.tree.map(
+        lambda a: jax.device_put(a) if isinstance(a, np.ndarray) and a.dtype.kind in "biuf" else a, data
+    )
+
+
+def _guarded(run: Callable[[], Any]) -> Any:
+    try:
+        return run()
+    except FalllineError:
+        raise
+    except Exception as error:
+        got = f"a program that fails with {in_one_line(error)}"
+        raise InputError("model, guide or objective", got, "programs that JAX can trace with these data") from error
