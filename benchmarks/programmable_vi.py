@@ -29,6 +29,10 @@ def bound(phi, key, samples=SAMPLES):
     return jnp.mean(ratio.sum(axis=1) + norm.logpdf(5.0, r, 0.1 + r / 100))
 
 
+def sample_by_sample(phi, key):
+    return jax.vmap(lambda key: bound(phi, key, 1))(jax.random.split(key, SAMPLES)).mean()
+
+
 def ascent(gradient):
     def run(key):
         return jax.lax.scan(lambda p, key: (p + RATE * gradient(p, key), None), START, jax.random.split(key, STEPS))[0]
@@ -78,18 +82,21 @@ def noisy_cone() -> None:
     runs = {
         "fit": lambda: fit(cone, blob, samples=SAMPLES, solver=solver, steps=STEPS).params["phi"],
         "by hand": ascent(jax.grad(bound)),
+        "by hand, a key for each sample": ascent(jax.grad(sample_by_sample)),
     }
     if "--peers" in sys.argv:
         runs["NumPyro's SVI.run"] = lambda: svi.run(jax.random.key(0), STEPS, progress_bar=False).params["phi"]
     runs = {name: partial(timed, run) for name, run in runs.items()}
     peer = Peer(sys.argv[sys.argv.index("--genjax") + 1], __file__) if "--genjax" in sys.argv else None
     runs |= {"GenJAX": peer.seconds} if peer else {}
-    first, *later = [{name: run() for name, run in runs.items()} for _ in range(7)]
+    first, *later = [{name: run() for name, run in runs.items()} for _ in range(5)]
     if peer:
         peer.close()
     least = {name: min(times[name] for times in later) for name in runs}
     report("noisy cone, seconds of the first call", first)
     report("later calls", least | {"fit / by hand": least["fit"] / least["by hand"]}, "at most 2")
+    tracing = {"seconds": lambda: fit(cone, blob, samples=SAMPLES, solver=solver, steps=1)}
+    report("fit with one step, which is nearly all tracing", interleaved(tracing, 6, 0, min, time.process_time))
 
 
 def growth() -> None:

@@ -10,7 +10,7 @@ import jax
 from jaxtyping import Array, Float, PyTree
 
 from ..core.calls import Calls
-from ..core.errors import check_choice, warn
+from ..core.errors import check_choice, is_traced, warn
 from ..core.loop import minimize
 from ..core.problem import Problem
 from ..core.program import Program, trace
@@ -72,7 +72,7 @@ def descend(problem: Problem, x: PyTree, solver: Solver, steps: int, key: Array,
     """`minimize`, with a record every 50 steps of a random problem, and with a warning if the run diverges."""
     options.setdefault("every", 50 if problem.random else 1)
     run = minimize(problem, x, solver, steps=steps, key=key, **options)
-    if run.status.ending is Ending.DIVERGED:
+    if not is_traced(run.status) and run.status.ending is Ending.DIVERGED:
         advice = run.status.advice if run.steps else "the objective is not finite at the start"
         warn(f"training {run.status}: {advice}")
     return run
