@@ -9,6 +9,7 @@ import numpy as np
 import numpyro
 import numpyro.distributions as dist
 import optax
+import pandas as pd
 import pytest
 from numpyro import param, plate, sample
 from numpyro.contrib.control_flow import scan
@@ -190,7 +191,7 @@ def test_fit_finds_the_conjugate_posterior_resumes_and_compiles_once(tmp_path):
     assert found.params == pytest.approx({"loc": Y.sum() / 4, "scale": 0.5}, abs=0.1)
     assert found.estimate()[0] == pytest.approx(norm.logpdf(Y).sum() + Y.sum() ** 2 / 8 - np.log(2), abs=0.05)
     assert str(found).startswith("step limit")
-    assert fit(level, level_guide, Y + 1, key=1).run.compile_seconds < 0.05 * found.run.compile_seconds
+    assert fit(level, level_guide, pd.Series(Y + 1), key=1).run.compile_seconds < 0.05 * found.run.compile_seconds
     early = fit(level, level_guide, Y, steps=1, checkpoint=tmp_path)
     assert fit(level, level_guide, Y, checkpoint=tmp_path).params == found.params
     drawn = np.asarray(early.sample(particles=50)["mean"])  # resampling mends a guide that has learnt nothing
@@ -257,3 +258,8 @@ def test_without_numpyro_the_extra_is_named(monkeypatch):
     monkeypatch.setitem(sys.modules, "numpyro", None)
     with pytest.raises(InputError, match=r"fallline\[numpyro\]"):
         fit(level, level_guide, Y)
+
+
+def test_a_column_is_not_broadcast_against_a_row():
+    with pytest.raises(InputError, match=r"the shape \(3, 1\) at 'z'"):
+        draws(lambda t: log_density(coins, {"z": np.ones((3, 1))}, t))

@@ -13,6 +13,8 @@ from .adversarial_risk import (
     tree_transform,
 )
 from .choices import Strategy, strategy
+from .local_posterior import Langevin, langevin
+from .niw_meta import LearntPrior, TaskPosterior, niw_meta
 from .objectives import elbo, iwelbo, marginal, p_wake, q_wake
 from .programmable_vi import VariationalFit, expectation, fit
 from .sgld_generalization import GeneralizationBound, examples_needed, running_bound, sghmc, sgld, sgld_generalization
@@ -20,8 +22,11 @@ from .sgld_generalization import GeneralizationBound, examples_needed, running_b
 __all__ = [
     "AdversarialRisk",
     "GeneralizationBound",
+    "Langevin",
+    "LearntPrior",
     "MonotoneNetwork",
     "Strategy",
+    "TaskPosterior",
     "VariationalFit",
     "adversarial_risk",
     "elbo",
@@ -31,8 +36,10 @@ __all__ = [
     "from_mlp",
     "interval",
     "iwelbo",
+    "langevin",
     "marginal",
     "monotone_network",
+    "niw_meta",
     "p_wake",
     "projected_gradient_attack",
     "q_wake",

@@ -264,9 +264,10 @@ def _check_match(sites: Sites, names: Sequence[str]) -> None:
     for name, drawn in latent.items():
         if name not in names:
             raise InputError("guide", f"no site {name!r}", "a site for each one that the model does not observe")
+        given = jnp.shape(drawn.value)
         shape = sites[name]["fn"].shape(sites[name]["kwargs"].get("sample_shape", ()))
-        if jnp.size(drawn.value) != math.prod(shape):
-            raise InputError("guide", f"the shape {jnp.shape(drawn.value)} at {name!r}", f"the model's, {shape}")
+        if not math.prod(given) == math.prod(shape) == math.prod(jnp.broadcast_shapes(given, shape)):
+            raise InputError("guide", f"the shape {given} at {name!r}", f"the model's, {shape}")
 
 
 def _latent(sites: Sites) -> dict[str, Term]:

@@ -384,6 +384,7 @@ def _with_params(program: Program, params: Mapping[str, Any]) -> Program:
 
 def _as_data(data: Any) -> tuple:
     """The arguments of the programs, with JAX's arrays, which a random minibatch can index."""
+    data = jax.tree.map(lambda a: a.to_numpy() if type(a).__name__ == "Series" else a, data)  # columns of a table
     data = tuple(map(inputs.as_arrays, data if type(data) is tuple else (data,)))
     inputs.check_finite("data", data)
     return jax.tree.map(

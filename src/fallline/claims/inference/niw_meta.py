@@ -1,0 +1,241 @@
+"""NIW-Meta: it recovers the law of the tasks, learns from ten examples about as MAML does, and in constant memory."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import itertools
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jax.tree_util import Partial
+
+from ...core import trees
+from ...core.loop import minimize
+from ...core.optimizer import optimizer
+from ...inference.expected_loss import ExpectedLoss, Traced
+from ...inference.local_posterior import langevin
+from ...inference.niw_meta import Episodes, LearntPrior, niw_meta
+from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
+from ..drawing import COLORS, curves
+
+_NOISE, _SHOTS, _BATCH = 0.3, 10, 16
+_RATE = 3e-3  # of MAML's inner steps
+_MEAN, _VARIANCE = np.array([1.0, -2.0, 0.5]), np.array([0.5, 2.0, 0.1])
+
+
+def _linear_tasks(scale: Scale, seeds: int) -> Built:
+    draw = np.random.default_rng(0)
+    theta, x = draw.normal(_MEAN, _VARIANCE**0.5, (4000, 3)), draw.normal(size=(4000, 6, 3))
+    y = draw.normal(np.einsum("tij,tj->ti", x, theta), _NOISE)
+    off = float(np.max(np.abs(theta.var(axis=0) / _VARIANCE - 1)))
+    instance = {"tasks": list(zip(x, y, strict=True)), "solvers": ("EM",) if scale is Scale.SMOKE else ("EM", "Adam")}
+    return instance, [Check("relative error of the variances of the drawn parameters themselves", off, "<=", 0.08)]
+
+
+def _recovered(track: Track, tasks: Any, solvers: tuple[str, ...], noise: float) -> Measured:
+    def losses(theta: Any, task: Any) -> Any:
+        return ((task[0] @ theta - task[1]) / np.array([noise])) ** 2 / 2
+
+    found, adam = {}, optimizer(optax.adam, learning_rate=optax.linear_schedule(0.03, 0, 1500))
+    for name in track(solvers, "solvers"):
+        given: Any = {} if name == "EM" else {"solver": adam, "spread": 1.0, "batch_size": 64}
+        prior = niw_meta(losses, np.zeros(3), tasks, curvature="exact", progress=False, **given)
+        found[name] = [*prior.x.tolist(), *(prior.spread**2).tolist()]
+    return found
+
+
+def _near_the_law(measured: Measured) -> Checks:
+    for name, found in measured.items():
+        error = float(np.max(np.abs(found / np.r_[_MEAN, _VARIANCE] - 1)))
+        yield Check(f"{name}: largest relative error of a mean or variance", error, "<=", 0.08)
+
+
+HIERARCHY = Claim(
+    name="hierarchy",
+    statement="From 4,000 linear tasks of six noisy points each, exact curvature recovers the means and variances of "
+    "the three parameters, by the paper's gradient steps and by EM.",
+    refuted_by="a mean or variance that is off by more than 8%.",
+    kind="exact recovery",
+    source="the stationary points of the objective for linear tasks with Gaussian noise; derived here",
+    tolerance="8%, about three standard errors of the smallest variance. A prototype measured 0.513, 1.946 and 0.108 "
+    "for 0.5, 2 and 0.1.",
+    build=_linear_tasks,
+    measure=_recovered,
+    method={"noise": _NOISE},
+    control={"noise": _NOISE * 6**0.5, "solvers": ("EM",)},
+    differs="the loss is the mean over a task's six rows, not their sum",
+    judge=_near_the_law,
+)
+
+
+def sine_or_line(key: Any) -> tuple[Any, Any]:
+    """Thirty noisy points of a random sine wave or, as likely, of a random line."""
+    of_shape, of_noise = jax.random.split(key)
+    u = jax.random.uniform(of_shape, (33,))
+    x = 10 * u[3:] - 5
+    y = jnp.where(u[0] < 0.5, (0.1 + 4.9 * u[1]) * jnp.sin(x + np.pi * u[2]), (6 * u[1] - 3) * x + 6 * u[2] - 3)
+    return x, y + _NOISE * jax.random.normal(of_noise, x.shape)
+
+
+def network(seed: int) -> Any:
+    """The first weights of a network with two hidden layers of 40 units."""
+    draw, layers = np.random.default_rng(seed), itertools.pairwise((1, 40, 40, 1))
+    return [(draw.normal(0, a**-0.5, (a, b)).astype(np.float32), np.zeros(b, np.float32)) for a, b in layers]
+
+
+def _outputs(weights: Any, x: Any) -> Any:
+    h = x[:, None]
+    for w, b in weights[:-1]:
+        h = jax.nn.relu(h @ w + b)
+    return (h @ weights[-1][0] + weights[-1][1])[:, 0]
+
+
+def losses(weights: Any, task: Any) -> Any:
+    """The negative log-likelihood of each point, up to a constant."""
+    return (_outputs(weights, task[0]) - task[1]) ** 2 / (2 * _NOISE**2)
+
+
+def _error(weights: Any, x: Any, y: Any) -> Any:
+    return jnp.mean((_outputs(weights, x) - y) ** 2)
+
+
+def _maml_error(weights: Any, key: Any, steps: int = 5, tasks: int = _BATCH) -> Any:
+    """The error on the last twenty points of tasks, after gradient steps on the first ten (Finn et al., 2017)."""
+
+    def one(x: Any, y: Any) -> Any:
+        def step(_: Any, weights: Any) -> Any:
+            return jax.tree.map(lambda w, g: w - _RATE * g, weights, jax.grad(_error)(weights, x[:_SHOTS], y[:_SHOTS]))
+
+        return _error(jax.lax.fori_loop(0, steps, step, weights), x[_SHOTS:], y[_SHOTS:])
+
+    return jnp.mean(jax.vmap(one)(*jax.vmap(sine_or_line)(jax.random.split(key, tasks))))
+
+
+def maml(seed: int, steps: int) -> Any:
+    """The weights that MAML learns with five inner steps."""
+    problem, adam = ExpectedLoss(Partial(_maml_error), jax.random.key(seed)), optimizer(optax.adam, learning_rate=1e-3)
+    return minimize(problem, network(seed), adam, steps=steps, key=seed, every=50, progress=False).x
+
+
+def _predictions(priors: list[LearntPrior], key: Any, tasks: int) -> Any:
+    """For each prior: x and y of new tasks, and mean and spread after the first ten; shape `(4, tasks, 30)`."""
+
+    def one(gaussian: Any, key: Any) -> Any:
+        x, y = sine_or_line(key)
+        posterior = dataclasses.replace(priors[0], gaussian=gaussian).adapt((x[:_SHOTS], y[:_SHOTS]))
+        return x, y, *posterior.predict(lambda weights: _outputs(weights, x), 50)
+
+    compiled = jax.jit(jax.vmap(one, (None, 0)))
+    return [np.array(compiled(prior.gaussian, jax.random.split(key, tasks))) for prior in priors]
+
+
+@functools.cache
+def _tested(steps: int, tasks: int) -> Measured:
+    prior, first = (niw_meta(losses, network(0), sine_or_line, steps=n, progress=False) for n in (steps, 0))
+    key = jax.random.key(1000)
+    found, untrained = _predictions([prior, first], key, tasks)
+    x, y, mean, spread = found[..., _SHOTS:]
+    return {
+        "adapted": float(np.mean((mean - y) ** 2)),
+        "untrained": float(np.mean((untrained[2, :, _SHOTS:] - y) ** 2)),
+        "not adapted": float(jax.jit(_error)(prior.x, x.ravel(), y.ravel())),
+        "MAML": float(jax.jit(_maml_error, static_argnums=(2, 3))(maml(0, steps), key, 10, tasks)),
+        "share inside the 90% intervals": float(np.mean(np.abs(mean - y) < 1.645 * np.hypot(spread, _NOISE))),
+        "first tasks": found[:, :3].swapaxes(0, 1).round(3).tolist(),
+    }
+
+
+def _sizes(scale: Scale, seeds: int) -> Built:
+    instance = {"steps": 750, "tasks": 50} if scale is Scale.SMOKE else {"steps": 1500, "tasks": 200}
+    return instance, [Check("examples of a new task for each parameter", _SHOTS / trees.flat_size(network(0)), "<=", 1)]
+
+
+def _few_shots(track: Track, steps: int, tasks: int, use: str) -> Measured:
+    return {**_tested(steps, tasks), "error": _tested(steps, tasks)[use]}
+
+
+def _draw_tasks(measured: Measured, axis: Any) -> None:
+    for task, color in zip(np.array(measured["first tasks"]), COLORS, strict=False):
+        x, y, mean, spread = task[:, np.argsort(task[0])]
+        axis.fill_between(x, mean - 2 * spread, mean + 2 * spread, color=color, alpha=0.25, linewidth=0)
+        axis.plot(x, mean, "-", x, y, ".", task[0, :_SHOTS], task[1, :_SHOTS], "o", color=color)
+    axis.set(xlabel="x; the large points were seen", ylabel="three new tasks, ± 2 spreads")
+
+
+SINE_LINE = Claim(
+    name="sine-line",
+    statement="On sine waves and lines, ten examples bring the squared error of a network to at most 0.3 of that of "
+    "the prior's mean, and to at most 1.5 times that of MAML after as many tasks.",
+    refuted_by="a larger error on 200 new tasks.",
+    kind="comparison",
+    source="the experiment on Sine-Line",
+    tolerance="0.3 and 1.5; a prototype measured 3.32, against 16.0 without adaptation and 2.92 for MAML. "
+    "Changed after a first look, with other seeds: an untrained prior reached 3.32 too, and the first settings "
+    "(gradients clipped at 10, temperature 1) did no better. So the error must also be at most 0.8 of that from an "
+    "untrained prior. The defaults are the best of seven settings on those seeds, and MAML's inner step size is the "
+    "best of three.",
+    build=_sizes,
+    measure=_few_shots,
+    method={"use": "adapted"},
+    control={"use": "untrained"},
+    differs="the prior is not trained",
+    judge=lambda measured: [
+        Check("error over that without adaptation", measured["error"] / measured["not adapted"], "<=", 0.3),
+        Check("error over that of MAML", measured["error"] / measured["MAML"], "<=", 1.5),
+        Check("error over that from an untrained prior", measured["error"] / measured["untrained"], "<=", 0.8),
+    ],
+    draw=_draw_tasks,
+    precision=32,
+)
+
+
+@functools.cache
+def megabytes(method: str, steps: int) -> float:
+    """The temporary memory of one compiled meta-gradient with so many inner steps."""
+    key, weights = jax.random.key(0), network(0)
+    if method == "MAML":
+        objective, x = functools.partial(_maml_error, steps=steps), weights
+    else:
+        mean, task = trees.flatten(weights), jax.eval_shape(sine_or_line, key)
+        flat = Traced(lambda theta, task: losses(trees.unflatten(theta, weights), task), mean, task, written=losses)
+        objective = Episodes(flat, sine_or_line, None, langevin(steps), False, _BATCH)
+        x = {"mean": mean, "log_spread": mean}
+    memory: Any = jax.jit(jax.grad(lambda x, key: objective(x, key))).lower(x, key).compile().memory_analysis()
+    return memory.temp_size_in_bytes / 1e6
+
+
+def _memory(track: Track, steps: tuple[int, ...], method: str) -> Measured:
+    found = {name: [megabytes(name, n) for n in steps] for name in track(("NIW-Meta", "MAML"), "methods")}
+    return {"steps": list(steps), "megabytes": found, "growth": found[method][-1] / found[method][0]}
+
+
+def _is_flat(measured: Measured) -> Checks:
+    first, *_, last = measured["megabytes"]["MAML"]
+    yield Check("memory for 80 inner steps over that for 5", measured["growth"], "<=", 1.05)
+    yield Check("the same for MAML", last / first, ">=", 5)
+
+
+MEMORY = Claim(
+    name="memory",
+    statement="The meta-gradient needs the same memory for 5 and for 80 inner steps, while that of MAML grows.",
+    refuted_by="a growth of more than 5%, or one of MAML by less than a factor of 5.",
+    kind="invariance",
+    source="the paper's comparison of memory with MAML",
+    tolerance="5% and a factor of 5; a prototype measured 1.13 MB twice, and 1.59 and 17.19 MB for MAML.",
+    build=lambda scale, seeds: ({"steps": (5, 80)}, []),
+    measure=_memory,
+    method={"method": "NIW-Meta"},
+    control={"method": "MAML"},
+    differs="the gradient passes through the inner steps, as in MAML",
+    judge=_is_flat,
+    draw=lambda measured, axis: curves(
+        axis, measured["megabytes"], measured["steps"], style="o-", xlabel="inner steps", ylabel="MB"
+    ),
+    precision=32,
+)
+
+CLAIMS = (HIERARCHY, SINE_LINE, MEMORY)

@@ -1,0 +1,410 @@
+"""NIW-Meta: learn a prior from many small tasks, so that a new task needs few examples and knows how sure it is.
+
+The parameters θ of each task are drawn from one Gaussian, whose mean and covariance have a normal-inverse-Wishart law.
+A task's loss ℓ is replaced once by a quadratic with the center m̄ and the curvature Ā, from a few steps of SGLD. Then
+its posterior q = N(m, V) is known in closed form, as a function of the prior N(m₀, S) with a diagonal S:
+
+    V = (Ā + S⁻¹)⁻¹,   m = V (Ā m̄ + S⁻¹ m₀)
+
+The prior takes a gradient step on E_q ℓ(θ) + KL(q ‖ N(m₀, S)), with m̄ and Ā held constant, and the task is forgotten.
+No derivative passes the inner steps, so the memory does not grow with their number, as that of MAML does.
+
+| paper                      | here                                      |
+|----------------------------|-------------------------------------------|
+| −log p(D given θ)          | the sum of `loss` over a task's rows      |
+| m₀, and √S with S = V₀/n₀  | `x` and `spread` of the `LearntPrior`     |
+| the one-time local step    | `curvature=langevin(…)`                   |
+| the posterior of a test    | `LearntPrior.adapt`                       |
+
+Source: M. Kim and T. Hospedales, *A Hierarchical Bayesian Model for Deep Few-Shot Meta Learning*, ICLR 2024 (arXiv
+2306.09702). The closed forms were derived again; the paper's figures on images are not checked here.
+
+Guarantee: for linear tasks with Gaussian noise, exact curvature and the full form, the objective is minus the
+log-likelihood of a mixed model. Its stationary points have m₀ = mean of m and S = mean of V + (m − m₀)². For training a
+network there is none.
+
+Departures: at a fixed S, the paper's l₀ and n₀ add only a term that falls as they grow. They are at their optimum,
+infinity, and a new task gets the prior N(m₀, S) of the training. The paper gives it the mode V₀/(n₀ + d + 2), which
+collapses for many parameters. Exact curvature, the full form of V, and iterating the two equations of the guarantee
+(EM) are additions.
+
+Use it for many related tasks with a few rows each. The diagonal form ignores that a task's parameters can stand in for
+each other, and then overstates the spread between tasks: with few parameters take `curvature="exact"`.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any, ClassVar
+
+import equinox as eqx
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jaxtyping import Array, Float, PyTree
+
+from ..core import inputs, trees
+from ..core.calls import Calls
+from ..core.errors import InputError, RunError, check_choice, check_count, check_positive, guard, is_traced, warn
+from ..core.optimizer import optimizer
+from ..core.problem import Problem
+from ..core.setup import check_key
+from ..core.solution import Solution
+from ..core.solver import Solver, State
+from ..core.status import Ending
+from .expected_loss import ExpectedLoss, Traced, check_options, descend
+from .local_posterior import Gaussian, Langevin, Loss, Quadratic, langevin, laplace
+
+__all__ = ["LearntPrior", "TaskPosterior", "niw_meta"]
+
+_MOST_DENSE = 2000  # parameters, where each task has a matrix
+_TOLERANCE = 1e-4
+
+# ---- learning the prior ----------------------------------------------------------------------------
+
+
+def _prior(x: dict[str, Array]) -> Gaussian:
+    return Gaussian(x["mean"], jnp.exp(x["log_spread"]))
+
+
+def _bound(loss: Loss, posterior: Gaussian, prior: Gaussian, key: Array) -> Float[Array, ""]:
+    """E_q ℓ + KL(q ‖ prior), from one draw."""
+    return loss(posterior.draw(key)) + posterior.divergence(prior)
+
+
+class Episodes(eqx.Module):
+    """The objective on a batch of tasks.
+
+    `tasks` is a function of a key, or has all tasks stacked and filled up to one length; then `lengths` are their own.
+    """
+
+    losses: Traced
+    tasks: Any
+    lengths: Any
+    local: Callable[..., Quadratic]
+    is_full: bool = eqx.field(static=True)
+    batch_size: int = eqx.field(static=True)
+
+    def __call__(self, x: dict[str, Array], key: Array) -> Float[Array, ""]:
+        def episode(keys: Array) -> Array:
+            loss, prior = self._drawn(keys[0]), _prior(x)
+            quadratic = self.local(loss, jax.lax.stop_gradient(prior), self.is_full, keys[1])
+            return _bound(loss, quadratic.posterior(prior), prior, keys[2])
+
+        return jnp.mean(jax.vmap(episode)(jax.random.split(key, (self.batch_size, 3))))
+
+    def of_all(self, fn: Callable[[Loss], Any]) -> Any:
+        """`fn` of the loss of each task, stacked."""
+        return jax.vmap(lambda *task: fn(_summed(self.losses, *task)))(self.tasks, self.lengths)
+
+    def _drawn(self, key: Array) -> Loss:
+        if self.lengths is None:
+            return _summed(self.losses, self.tasks(key))
+        i = jax.random.randint(key, (), 0, len(self.lengths))
+        return _summed(self.losses, *jax.tree.map(lambda a: jnp.asarray(a)[i], (self.tasks, self.lengths)))
+
+
+def _summed(losses: Traced, task: PyTree, length: Array | None = None) -> Loss:
+    def loss(theta: Array) -> Array:
+        each = losses(theta, task)
+        return jnp.sum(each, where=None if length is None else jnp.arange(len(each)) < length).astype(theta.dtype)
+
+    return loss
+
+
+class _Evidence(Problem):
+    """The objective on all tasks, each replaced by its exact quadratic. A pass over them counts as one `value`."""
+
+    oracles: ClassVar[frozenset[str]] = frozenset({"value"})
+    measures: ClassVar[tuple[str, ...]] = ("value", "change")
+    measuring: ClassVar[Calls] = Calls(value=1)
+
+    episodes: Episodes
+
+    def look(self, x: dict[str, Array]) -> tuple[dict[str, Array], dict[str, Array]]:
+        """The measures, and the prior with the moments of the posteriors. `change` is in units of the spread."""
+        prior = _prior(x)
+
+        def one(loss: Loss) -> Any:
+            quadratic = laplace(loss, prior, self.episodes.is_full)
+            q = quadratic.posterior(prior)
+            value = loss(quadratic.center) + quadratic.mean_under(q) + q.divergence(prior)
+            return value, q.mean, q.variance, quadratic.missed
+
+        values, means, variances, missed = self.episodes.of_all(one)
+        mean, log_spread = means.mean(axis=0), jnp.log(variances.mean(axis=0) + means.var(axis=0)) / 2
+        changes = jnp.concatenate([(mean - prior.mean) / prior.root, log_spread - x["log_spread"], missed])
+        return {"value": values.mean(), "change": jnp.abs(changes).max()}, {"mean": mean, "log_spread": log_spread}
+
+    def measure(self, x: PyTree) -> dict[str, Array]:
+        return self.look(x)[0]
+
+    def value(self, x: PyTree) -> Float[Array, ""]:
+        return self.measure(x)["value"]
+
+
+class _EMState(State):
+    following: dict[str, Array]
+    change: Float[Array, ""]
+
+
+class EM(Solver):
+    """Iterates the equations of a stationary prior."""
+
+    needs: ClassVar[frozenset[str]] = frozenset({"value"})
+
+    def init(self, problem: Any, x: PyTree, *, key: Array | None) -> _EMState:
+        measures, following = problem.look(x)
+        return _EMState(x, Calls(value=1), following, **measures, done=measures["change"] < _TOLERANCE)
+
+    def step(self, problem: Any, state: _EMState, *, key: Array | None) -> _EMState:
+        moved = self.init(problem, state.following, key=key)
+        return dataclasses.replace(moved, calls=state.calls + moved.calls)
+
+
+@eqx.filter_jit
+def _wide_spread(episodes: Episodes, mean: Array) -> Float[Array, " d"]:
+    """A start in the units of the data: how far the tasks pull each coordinate, and how little they know of it."""
+    slopes, curvatures = episodes.of_all(lambda loss: (jax.grad(loss)(mean), jnp.diag(jax.hessian(loss)(mean))))
+    curvature = jnp.abs(curvatures).mean(axis=0)
+    return jnp.where(curvature > 0, jnp.sqrt(1 / curvature + jnp.mean((slopes / curvature) ** 2, axis=0)), 1)
+
+
+# ---- a new task ------------------------------------------------------------------------------------
+
+
+class _Adaptation(eqx.Module):
+    """The objective of one task, as a function of its posterior in the units of the prior: all zeros are the prior."""
+
+    losses: Traced
+    task: PyTree
+    prior: Gaussian
+
+    def posterior(self, x: dict[str, Array]) -> Gaussian:
+        (mean, s), root = self.prior, x["root"]
+        if root.ndim == 1:
+            return Gaussian(mean + s * x["mean"], s * jnp.exp(root))
+        triangle = jnp.tril(root, -1) + jnp.eye(len(s), dtype=s.dtype)
+        return Gaussian(mean + s * x["mean"], s[:, None] * triangle * jnp.exp(jnp.diag(root)))
+
+    def __call__(self, x: dict[str, Array], key: Array) -> Float[Array, ""]:
+        return _bound(_summed(self.losses, self.task), self.posterior(x), self.prior, key)
+
+    @eqx.filter_jit
+    def exactly(self, is_full: bool) -> tuple[Gaussian, Array]:
+        loss = _summed(self.losses, self.task)
+        quadratic = laplace(loss, self.prior, is_full)
+        return quadratic.posterior(self.prior), (quadratic.missed < 1e-2) & jnp.isfinite(loss(quadratic.center))
+
+
+def _falling_adam(steps: Any) -> optax.GradientTransformation:
+    return optax.adam(lambda t: 0.1 * (1 - t / steps), b2=0.9)
+
+
+@dataclasses.dataclass(frozen=True, repr=False)
+class _Belief:
+    """A Gaussian over the user's parameters."""
+
+    gaussian: Gaussian
+    run: Solution | None
+    _shaped: Callable[[Array], PyTree]
+
+    @property
+    def x(self) -> PyTree:
+        """The mean, in the form of `x0`."""
+        return self._shaped(self.gaussian.mean)
+
+    @property
+    def spread(self) -> PyTree:
+        """The standard deviation of each parameter, in the form of `x0`."""
+        return self._shaped(jnp.sqrt(self.gaussian.variance))
+
+    def predict(self, fn: Callable[[PyTree], Array], samples: int = 1000, key: Any = 0) -> tuple[Array, Array]:
+        """Mean and standard deviation of the array `fn(x)` over so many draws of the parameters.
+
+        The noise of a new observation is not in it. **Raises:** `InputError` for fewer than two samples.
+        """
+        check_count("samples", samples, 2)
+        keys = jax.random.split(check_key(key, "predict"), int(samples))
+        values = guard("fn", "a function", lambda: jax.vmap(lambda k: fn(self._shaped(self.gaussian.draw(k))))(keys))
+        return values.mean(axis=0), values.std(axis=0, ddof=1)
+
+    def __repr__(self) -> str:
+        means, spreads = np.asarray(self.gaussian.mean), np.sqrt(self.gaussian.variance)
+        lines = [] if self.run is None else [f"{self.run.status}; objective of a task {float(self.run.value):.6g}"]
+        if len(means) > 12:
+            return "\n".join([*lines, f"{len(means)} parameters, with a median spread of {np.median(spreads):.3g}"])
+        rows = zip(trees.coordinate_names(inputs.split(self.x)[0]), means, spreads, strict=True)
+        return "\n".join(lines + [f"{name}: {mean:.5g}, spread {spread:.4g}" for name, mean, spread in rows])
+
+
+class TaskPosterior(_Belief):
+    """What is known of the parameters of one task: `x`, `spread` and `predict`.
+
+    `gaussian` has the mean as one vector, and a root of the covariance. `run` is the `Solution` of the variational fit,
+    or None for exact curvature.
+    """
+
+
+@dataclasses.dataclass(frozen=True, repr=False)
+class LearntPrior(_Belief):
+    """What `niw_meta` found: `x` is the typical task, and `spread` says how much tasks differ.
+
+    `predict` is for a task without any rows, and `adapt` for one with some. `run` is the `Solution` of the training.
+    """
+
+    _trace: Callable[[PyTree], Traced]
+    _is_exact: bool
+    _is_full: bool
+
+    def adapt(self, task: PyTree, *, steps: int = 200, key: Any = 0) -> TaskPosterior:
+        """The posterior of a new task with any number of rows. It can be used inside `jit` and `vmap`.
+
+        With exact curvature it is the closed form. Otherwise so many `steps` of Adam, with a falling step size, fit a
+        Gaussian to it from the prior; a fit that diverges warns.
+
+        **Raises:** `InputError` for rows that are not finite or do not fit the loss; outside `jit` and `vmap`,
+        `RunError` if Newton's method finds no mode.
+        """
+        check_count("steps", steps, 1)
+        task, key = _checked("task", task), check_key(key, "adapt")
+        objective = _Adaptation(self._trace(task), task, self.gaussian)
+        if self._is_exact:
+            posterior, is_found = objective.exactly(self._is_full)
+            if not is_traced(is_found) and not is_found:
+                raise RunError("no mode of the posterior was found: exact curvature needs a finite and smooth loss")
+            return TaskPosterior(posterior, None, self._shaped)
+        zero = jnp.zeros_like(self.gaussian.mean)
+        start = {"mean": zero, "root": jnp.diag(zero) if self._is_full else zero}
+        run = descend(
+            ExpectedLoss(objective, key), start, optimizer(_falling_adam, steps=steps), steps, key, every=steps
+        )
+        return TaskPosterior(objective.posterior(run.x), run, self._shaped)
+
+
+# ---- the call --------------------------------------------------------------------------------------
+
+
+def niw_meta(
+    loss: Callable[[PyTree, PyTree], Array],
+    x0: PyTree,
+    tasks: Sequence[PyTree] | Callable[[Array], PyTree],
+    *,
+    curvature: Langevin | str = "sgld",
+    form: str | None = None,
+    spread: float = 0.1,
+    batch_size: int = 16,
+    solver: Solver | None = None,
+    steps: int = 1500,
+    key: Any = 0,
+    **options: Any,
+) -> LearntPrior:
+    """Learn a Gaussian prior over the parameters of a model from many tasks.
+
+    **Arguments:**
+    - `loss`: `loss(x, task) -> losses` of shape `(rows,)`, each a negative log-likelihood, such as (y − f)² / (2σ²).
+      Its scale matters: it says how much a row counts against the prior.
+    - `x0`: the first mean; any pytree of floating arrays, or an Equinox or Flax NNX model.
+    - `tasks`: a list with a pytree of arrays for each task, such as `(X, y)`, of any lengths. Or a function that draws
+      a task from a key of `jax.random`.
+    - `curvature`: `"sgld"`, or `langevin(…)` with other settings than those for small networks; or `"exact"` for the
+      Hessian of a smooth loss, which is Laplace's approximation unless the loss is quadratic.
+    - `form`: of a task's covariance, `"diagonal"` or `"full"`. By default it is full for exact curvature only.
+    - `spread`, `batch_size`: for gradient steps, the first standard deviation of the prior and the tasks of a step.
+    - `solver`: by default `optimizer(optax.adam, learning_rate=1e-3)`. For exact curvature and a list of tasks the
+      default is EM on all tasks. It works in any units, and has converged when a step changes the prior by less than
+      10⁻⁴ of its spread. A spread whose best value is 0 shrinks until the step limit, which gives a warning.
+    - `steps`: the step limit; `key`: of `jax.random`, or a seed.
+    - `options`: `stop`, `record`, `every`, `callback`, `checkpoint`, `progress`, as for `minimize`.
+
+    **Returns:** a `LearntPrior`; print it. A run that diverges warns, and holds the last finite prior.
+
+    **Raises:** `InputError` before the training is compiled: for fewer than two tasks, for a task that is empty, not
+    finite or unlike the first, for a loss that is not one number a row, and for matrices of over 2,000 parameters.
+    """
+    if not isinstance(curvature, Langevin):
+        check_choice("curvature", curvature, ("sgld", "exact"))
+    local = curvature if isinstance(curvature, Langevin) else langevin() if curvature == "sgld" else laplace
+    is_exact = local is laplace
+    if form is not None:
+        check_choice("form", form, ("diagonal", "full"))
+    is_full = is_exact if form is None else form == "full"
+    check_positive("spread", spread)
+    check_count("batch_size", batch_size, 1)
+    check_count("steps", steps, 0)
+    check_options(options)
+    key, (x, rebuild) = check_key(key, "niw_meta"), inputs.split(x0)
+    if (is_exact or is_full) and (size := trees.flat_size(x)) > _MOST_DENSE:
+        raise InputError("x0", f"{size} parameters", f"at most {_MOST_DENSE} for exact curvature or the full form")
+
+    trace = functools.partial(_traced_losses, loss, x, rebuild)
+    source, lengths, example = _stream(tasks, key) if callable(tasks) else _stacked(tasks)
+    episodes, mean = Episodes(trace(example), source, lengths, local, is_full, int(batch_size)), trees.flatten(x)
+    if is_exact and solver is None and lengths is not None:
+        problem, solver, spreads = _Evidence(episodes), EM(), _wide_spread(episodes, mean)
+    else:
+        problem, spreads = ExpectedLoss(episodes, jax.random.fold_in(key, 2**31 - 1)), jnp.full_like(mean, spread)
+        solver = optimizer(optax.adam, learning_rate=1e-3) if solver is None else solver
+    run = descend(problem, {"mean": mean, "log_spread": jnp.log(spreads)}, solver, steps, key, **options)
+    if isinstance(solver, EM) and steps and run.status.ending in (Ending.STEP_LIMIT, Ending.STALLED):
+        change = float(run.measures["change"])
+        warn(f"EM still changes by {change:.2g}: raise `steps`, unless a spread tends to 0 or the loss is not smooth")
+    return LearntPrior(_prior(run.x), run, functools.partial(_shaped, x, rebuild), trace, is_exact, is_full)
+
+
+def _shaped(like: PyTree, rebuild: Callable[[PyTree], PyTree], theta: Array) -> PyTree:
+    return rebuild(trees.unflatten(theta, like))
+
+
+def _traced_losses(loss: Any, like: PyTree, rebuild: Any, task: PyTree) -> Traced:
+    """The user's loss as a function of one vector, for tasks of this shape."""
+
+    def losses(theta: Array, task: PyTree) -> Array:
+        each, rows = loss(_shaped(like, rebuild, theta), task), _length(task)
+        if getattr(each, "shape", None) != (rows,) or not jnp.issubdtype(each.dtype, jnp.floating):
+            raise InputError("loss", f"{trees.describe(each)} from {rows} rows", "one real loss for each row")
+        return each
+
+    theta = jax.eval_shape(trees.flatten, like)
+    return guard("loss", trees.describe(loss), lambda: Traced(losses, theta, task, written=(loss, rebuild)))
+
+
+def _stream(draw: Callable[[Array], PyTree], key: Array) -> tuple[Traced, None, PyTree]:
+    traced = guard(
+        "tasks", "a function of a key", lambda: Traced(lambda k: _checked("tasks", draw(k)), key, written=draw)
+    )
+    return traced, None, jax.eval_shape(lambda key: traced(key), key)
+
+
+def _stacked(tasks: Any) -> tuple[PyTree, np.ndarray, PyTree]:
+    """The tasks, each filled up with its own rows so that the loss is finite there; their lengths; the first one."""
+    if not isinstance(tasks, list) or len(tasks) < 2:
+        got = f"a list of {len(tasks)}" if isinstance(tasks, list) else trees.describe(tasks)
+        raise InputError("tasks", got, "a list of at least two tasks, or a function that draws one from a key")
+    tasks = [_checked(f"tasks[{i}]", task) for i, task in enumerate(tasks)]
+    shapes = [jax.tree.map(lambda a: a.shape[1:], task) for task in tasks]
+    for i, shape in enumerate(shapes):
+        if shape != shapes[0]:
+            raise InputError(f"tasks[{i}]", f"rows of the shapes {shape}", f"those of the first task, {shapes[0]}")
+    lengths = np.array([_length(task) for task in tasks], np.int32)
+    rows = np.arange(lengths.max())
+    stacked = jax.tree.map(lambda *parts: np.stack([np.asarray(a)[rows % len(a)] for a in parts]), *tasks)
+    return stacked, lengths, jax.tree.map(lambda a: a[0], stacked)
+
+
+def _checked(name: str, task: PyTree) -> PyTree:
+    task = jax.tree.map(lambda a: a.to_numpy() if hasattr(a, "to_numpy") else a, task)  # columns of a table
+    leaves = jax.tree.leaves(task := inputs.as_arrays(task))
+    lengths = {len(a) if eqx.is_array(a) and a.ndim and a.dtype.kind not in "OUS" else 0 for a in leaves}
+    if len(lengths) != 1 or 0 in lengths:
+        got = ", ".join(map(trees.describe, leaves)) or "no arrays"
+        raise InputError(name, got, "arrays of numbers that share one leading axis of at least one row")
+    inputs.check_finite(name, task)
+    return task
+
+
+def _length(task: PyTree) -> int:
+    return len(jax.tree.leaves(task)[0])
