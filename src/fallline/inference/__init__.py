@@ -16,6 +16,7 @@ from .adversarial_risk import (
     tree_transform,
 )
 from .birthday import Diversity, birthday_support, diversity
+from .choices import Strategy, strategy
 from .confidence_distributions import bootstrap_draws, confidence_distributions, likelihood_draws
 from .critic import CriticDistance
 from .density_ratio import LogRatio, adversarial_loss, log_ratio
@@ -29,7 +30,11 @@ from .gan_generalization import (
     smoothed_critic_distance,
 )
 from .joint_matching import AdversarialModel
+from .local_posterior import Langevin, langevin
+from .niw_meta import LearntPrior, TaskPosterior, niw_meta
+from .objectives import elbo, iwelbo, marginal, p_wake, q_wake
 from .predictive import Predictive
+from .programmable_vi import VariationalFit, expectation, fit
 from .restricted_critics import InvertibleGenerator, invertible_generator
 from .sgld_generalization import GeneralizationBound, examples_needed, running_bound, sghmc, sgld, sgld_generalization
 
@@ -46,10 +51,15 @@ __all__ = [
     "Forecast",
     "GeneralizationBound",
     "InvertibleGenerator",
+    "Langevin",
+    "LearntPrior",
     "LogRatio",
     "MonotoneNetwork",
     "Predictive",
     "SmoothedCriticDistance",
+    "Strategy",
+    "TaskPosterior",
+    "VariationalFit",
     "adversarial_loss",
     "adversarial_risk",
     "alice",
@@ -60,23 +70,33 @@ __all__ = [
     "critic_distance",
     "critic_samples_needed",
     "diversity",
+    "elbo",
     "empirical_wasserstein",
     "examples_needed",
+    "expectation",
+    "fit",
     "forecast",
     "from_mlp",
     "gan",
     "gaussian_critic_distance",
     "interval",
     "invertible_generator",
+    "iwelbo",
+    "langevin",
     "likelihood_draws",
     "log_ratio",
+    "marginal",
     "monotone_network",
+    "niw_meta",
+    "p_wake",
     "projected_gradient_attack",
+    "q_wake",
     "running_bound",
     "sghmc",
     "sgld",
     "sgld_generalization",
     "smoothed_critic_distance",
+    "strategy",
     "supremum_transform",
     "symmetric_vae",
     "transformed_loss",
