@@ -75,7 +75,7 @@ class Monitor:
                 raise InputError(name, repr(function), "a function")
         update = optimizer.transformation() if isinstance(optimizer, Optimizer) else optimizer  # each one compiles anew
         self._loss, self._optimizer, self._share, self._log = loss, update, float(share), log
-        self._began, self._spent, self.compiling = time.perf_counter(), 0.0, 0.0
+        self._began, self._spent, self._last, self.compiling = time.perf_counter(), 0.0, 0.0, 0.0
         self._steps, self._before = int(steps), None
         self._scatter: deque[tuple[float, float]] = deque(maxlen=_WINDOW)
         self._response: Response | None = None
@@ -90,18 +90,22 @@ class Monitor:
     def __call__(self, model: PyTree, optimizer_state: Any = None, batch: Any = None) -> None:
         """Tell of a step: the model and the optimizer's state after it, and its batch. Or the `Progress` of a run."""
         if isinstance(model, Progress):
-            if self.overhead <= self._share:
+            if self._is_due():
                 self._record(self._steps + model.step, lambda: self._of_run(model))
             return
         if self._loss is None:
             raise InputError("loss", None, "a function of the model and a batch; only `minimize` knows its own")
         self._steps += 1
         before, self._before = self._before, batch
-        if before is None or self.overhead > self._share or trees.signature(before) != trees.signature(batch):
+        if before is None or not self._is_due() or trees.signature(before) != trees.signature(batch):
             return
         jax.block_until_ready(model)  # what the training has not finished yet is its own time
         given = self._loss, model, [before, batch], self._optimizer, optimizer_state, self._steps
         self._record(self._steps, lambda: Training(*given))
+
+    def _is_due(self) -> bool:
+        """Whether another measurement as long as the last one stays within the share."""
+        return self._spent + self._last <= self._share * (time.perf_counter() - self._began - self.compiling)
 
     def _record(self, step: int, training: Callable[[], Training]) -> None:
         """Measure, and keep account of the time."""
@@ -113,7 +117,8 @@ class Monitor:
         self.rows.append({"step": step, "seconds": began - self._began, **row})
         if self._log is not None:
             self._log(self.rows[-1])
-        self._spent += time.perf_counter() - (began if len(self.rows) > 1 else measured)
+        self._last = time.perf_counter() - (began if len(self.rows) > 1 else measured)
+        self._spent += self._last
 
     def _of_run(self, run: Progress) -> Training:
         """What `minimize` does now, with two of its minibatches if it draws any."""
