@@ -285,3 +285,10 @@ def test_a_loss_that_cannot_be_followed_is_refused(of, words):
 def test_a_time_limit_keeps_what_is_known():
     found = fl.diagnose(loss, network(), batches(), ADAM, seconds=1e-3)
     assert not found.complete and found.verdict == "interrupted" and found.trace is None
+
+
+def test_a_dead_layer_is_named_with_layers_behind_it_and_one_huge_weight():
+    model = eqx.nn.MLP(64, 10, 16, 3, key=jax.random.key(0))
+    model = eqx.tree_at(lambda m: m.layers[1].bias, model, jnp.full(16, -50.0).at[0].set(-1e8))
+    model = eqx.tree_at(lambda m: m.layers[3].bias, model, jnp.arange(10) / 10)  # so that a slope is left
+    assert fl.diagnose(loss, model, batches()).verdict == "dead layer"

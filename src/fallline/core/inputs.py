@@ -114,6 +114,8 @@ def as_float64(argument: str, value: Any, expected: str, *, ndim: int | None = N
         raise InputError(argument, trees.describe(value), expected) from None
     if array.dtype.kind not in "biuf" or not array.size or ndim not in (None, array.ndim):
         raise InputError(argument, trees.describe(array if array.ndim else value), expected)
+    if np.ma.is_masked(value):
+        raise InputError(argument, f"{np.ma.count_masked(value)} masked entries", "a number in every place")
     if not np.isfinite(array).all():
         place = np.argwhere(~np.isfinite(np.atleast_1d(array)))[0]
         raise InputError(argument, f"{np.atleast_1d(array)[*place]} at {place.tolist()}", "finite numbers")

@@ -286,7 +286,7 @@ def _examine(training: Training, steps: int, eigenvalues: int, tick: Callable[[]
                 facts["edge"] = measuring.edge(training, response, seen, some, tick)
             if steps:
                 facts["trials"] = _try(training, training.run, steps, _TRIALS, rest, held, tick)
-                if _blocking(facts["layers"], measuring.noise_ratio(slopes.signal, slopes.noise)) is not None:
+                if _blocking(Diagnosis(**facts, findings=(), seconds=0)) is not None:
                     start = training.begun(measuring.renewed(training, able & ~seen))
                     facts["revived"] = _try(training, start, steps, (AS_IT_IS, SLOWER, LARGER), rest, held, tick)
         spectrum, facts["largest"], facts["smallest"] = measuring.curvature(training, some, held, eigenvalues, tick)
@@ -379,7 +379,7 @@ def _equal_to_the_one_before(rows: np.ndarray) -> np.ndarray:
 
 def _findings(found: Diagnosis, training: Training) -> list[Finding]:
     """What is wrong, causes before their effects."""
-    blocking = _blocking(found.layers, found.noise_ratio)
+    blocking = _blocking(found)
     if blocking is not None:  # then the rest says nothing
         return [*_inputs(found, training), *_dead(found, blocking)]
     # Decay makes weights small, and so steps large beside them. Steps that do damage make weights and penalty large.
@@ -402,17 +402,22 @@ def _weights(layers: Sequence[LayerReport]) -> Sequence[LayerReport]:
     return [layer for layer in layers if len(layer.shape) > 1] or layers
 
 
-def _blocking(layers: Sequence[LayerReport], noise_ratio: float) -> LayerReport | None:
-    """A dead layer, if nothing can be learned past it: no slope is left, or none but that of biases."""
-    layer, learns = _most_dead(layers), any(layer.learns for layer in _weights(layers))
+def _blocking(found: Diagnosis) -> LayerReport | None:
+    """A dead layer, if nothing can be learned past it: no slope is left, or none that depends on the inputs.
+
+    Layers behind a dead one still have slopes, as biases do; then the loss shows that they are of no use.
+    """
+    layer, learns = _most_dead(found.layers), any(layer.learns for layer in _weights(found.layers))
+    is_blind = layer.dead == layer.units and abs(found.loss.value - found.uninformed) < REGAINED * found.uninformed
     is_dead = layer.dead > 0 and layer.dead >= DEAD * layer.units
-    return layer if is_dead and (noise_ratio == np.inf or not learns) else None
+    return layer if is_dead and (found.noise_ratio == np.inf or not learns or is_blind) else None
 
 
 def _dead(found: Diagnosis, layer: LayerReport) -> list[Finding]:
     said = f"{layer.dead} of {layer.units} units of {layer.name} do not react to the data, and nothing is left to learn"
     advice = "initialize this layer again, and see how its units came to this: biases, inputs, a learning rate too high"
-    causes = _too_large(found, found.revived, "from new weights, ")
+    is_killed = found.revived and found.revived[SLOWER].gain.value >= 0  # a larger batch speeds up a sound start too
+    causes = _too_large(found, found.revived, "from new weights, ") if is_killed else []
     if causes:
         advice = "initialize this layer again, after the change above"
     elif found.revived:

@@ -150,9 +150,9 @@ def reacting(training: Training, x: PyTree, tick: Callable[[], None]) -> Bool[Ar
 
     Measured very close to the point, since a new layer of zeros lets no slope through to those before it.
     """
-    noise = _normal(training, 2)
-    size = jnp.linalg.norm(trees.flatten(x)) / np.sqrt(training.size)
-    x = training.moved(x, _CLOSE * size * noise)
+    sizes = np.abs(np.asarray(trees.flatten(x)))
+    size = float(np.median(sizes[sizes > 0])) if sizes.any() else 0.0  # steps that diverged leave a few huge weights
+    x = training.moved(x, _CLOSE * size * _normal(training, 2))
     first, found = training.gradient(x, 0)[1], jnp.zeros(training.size, bool)
     for i in range(1, len(training.batches)):
         found = _differing(found, first, training.gradient(x, i)[1])
