@@ -44,7 +44,8 @@ from jaxtyping import Array
 
 from ..core import trees
 from ..core.errors import InputError, check_choice, check_nonnegative
-from .critic import Units, as_rows, check_size, play, random_numbers
+from ..parts.generators import generator
+from .critic import Units, as_rows, check_size, play
 from .density_ratio import LOSSES, Networks
 from .joint_matching import AdversarialModel, Gaussian, Implicit, JointMatching
 
@@ -166,7 +167,7 @@ def _prepare(x: Any, latent: int, width: int, hidden: int, key: Any) -> tuple[np
     rows = as_rows("x", x, 2)
     if not np.ptp(rows, axis=0).any():
         raise InputError("x", f"{len(rows)} times the same sample", "samples that vary")
-    networks = Networks(random_numbers(key), rows.dtype, width, hidden)
+    networks = Networks(generator(key, "the training"), rows.dtype, width, hidden)
     return rows.reshape(np.shape(x)), rows.shape[1], check_size("latent", latent), networks
 
 

@@ -20,7 +20,8 @@ from scipy.spatial.distance import pdist, squareform
 from scipy.special import betaincinv, gammaincinv
 
 from ..core.errors import InputError, check_fraction, warn
-from .critic import check_size, random_numbers, two_samples
+from ..parts.generators import generator
+from .critic import check_size, two_samples
 
 __all__ = ["Diversity", "birthday_support", "diversity"]
 
@@ -81,7 +82,7 @@ def diversity(
     """
     generated, real = two_samples(2, generated=generated, real=real)
     check_fraction("quantile", quantile)
-    size, rng = check_size("batch_size", batch_size, 10, 20_000), random_numbers(key)
+    size, rng = check_size("batch_size", batch_size, 10, 20_000), generator(key, "diversity")
     threshold, real_rate = _calibrate(real[rng.permutation(len(real))[:size]], quantile)
     wider = math.sqrt(generated.var(axis=0, dtype=float).sum() / real.var(axis=0, dtype=float).sum())
     if wider > 3:

@@ -24,14 +24,13 @@ from ..core.calls import Calls
 from ..core.errors import InputError, RunError, check_choice, check_count, check_positive, is_traced, warn
 from ..core.loop import minimize
 from ..core.problem import Problem
-from ..core.setup import check_key
 from ..core.solution import Solution
 from ..core.solver import Solver, State
 from ..core.status import Ending
 
 __all__ = [
     "Contrast", "CriticDistance", "Game", "Units", "as_rows", "batches", "check_size", "difference", "play",
-    "random_numbers", "scores", "two_samples",
+    "scores", "two_samples",
 ]  # fmt: skip
 
 _MOMENTUM = 0.5  # Adam's β₁: a player must soon forget what the other one did before
@@ -254,8 +253,3 @@ def check_size(name: str, value: Any, least: int = 1, most: int = 100_000) -> in
     if value > most:
         raise InputError(name, value, f"at most {most:,}")
     return int(value)
-
-
-def random_numbers(key: Any) -> np.random.Generator:
-    """NumPy's generator for a key or seed: drawing from it compiles nothing."""
-    return np.random.default_rng(np.asarray(jax.random.key_data(check_key(key, "this function"))))

@@ -25,18 +25,8 @@ from ..core.errors import InputError, check_choice, in_one_line, warn
 from ..core.inputs import as_floats
 from ..core.memory import check_allocation
 from ..core.status import Status
-from .critic import (
-    Contrast,
-    CriticDistance,
-    Units,
-    as_rows,
-    check_size,
-    difference,
-    play,
-    random_numbers,
-    scores,
-    two_samples,
-)
+from ..parts.generators import generator
+from .critic import Contrast, CriticDistance, Units, as_rows, check_size, difference, play, scores, two_samples
 
 __all__ = ["LOSSES", "LogRatio", "Networks", "adversarial_loss", "log_ratio"]
 
@@ -203,7 +193,7 @@ def log_ratio(
     """
     x, y = two_samples(16, x=x, y=y)
     check_choice("fit", fit, _BOUNDS)
-    rng, units = random_numbers(key), Units.of(np.concatenate([x, y]), by_column=True)
+    rng, units = generator(key, "log_ratio"), Units.of(np.concatenate([x, y]), by_column=True)
     start = Networks(rng, x.dtype, width, hidden).critic(critic, x.shape[1])
     parts = (np.split(rng.permutation(units(a)), np.cumsum([len(a) // 4, min(len(a) // 8, _GUARD)])) for a in (x, y))
     held_out, guard, training = zip(*parts, strict=True)

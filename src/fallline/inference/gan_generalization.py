@@ -53,19 +53,8 @@ from ..core import trees
 from ..core.errors import InputError, check_choice, check_positive, in_one_line
 from ..core.inputs import as_floats
 from ..core.memory import check_allocation
-from .critic import (
-    Contrast,
-    CriticDistance,
-    Game,
-    Units,
-    as_rows,
-    check_size,
-    difference,
-    play,
-    random_numbers,
-    scores,
-    two_samples,
-)
+from ..parts.generators import generator
+from .critic import Contrast, CriticDistance, Game, Units, as_rows, check_size, difference, play, scores, two_samples
 from .restricted_critics import Inverses, Mixtures, Neurons, check_slope
 
 __all__ = [
@@ -108,7 +97,7 @@ def critic_distance(
     check_positive("bound", bound)
     check_slope(slope)
     components, layers = check_size("components", components), check_size("layers", layers, 1, 100)
-    starts, rng = check_size("starts", starts, 2), random_numbers(key)
+    starts, rng = check_size("starts", starts, 2), generator(key, "critic_distance")
     if callable(critic):
         x, y = _statistics(critic, x), _statistics(critic, y)
     (x, new_x), (y, new_y) = (np.array_split(rng.permutation(a), 2) for a in (x, y))
@@ -186,7 +175,7 @@ def smoothed_critic_distance(
         raise InputError("noises", noises, expected)
     if settings.get("checkpoint") is not None:
         raise InputError("checkpoint", settings["checkpoint"], "None, since each noise has a run of its own")
-    units, rng = Units.of(y), random_numbers(key)
+    units, rng = Units.of(y), generator(key, "smoothed_critic_distance")
     u, v = (rng.normal(size=a.shape).astype(a.dtype) for a in (x, y))
     settings["key"] = int(rng.integers(2**31))
     found = {b: critic_distance(units(x) + b * u, units(y) + b * v, critic, **settings) for b in map(float, noises)}
@@ -226,7 +215,7 @@ def gaussian_critic_distance(means: Any, covariances: Any, radius: float, *, key
     check_positive("radius", radius)
     if radius * (1 + 1e-6) < (longest := np.linalg.norm(means, axis=1).max()):
         raise InputError("radius", radius, f"at least the length of both means, {longest:.6g}")
-    unit, rng = math.sqrt(variances.mean()), random_numbers(key)
+    unit, rng = math.sqrt(variances.mean()), generator(key, "gaussian_critic_distance")
     game = _Populations(tuple(zip(means / unit, covariances / unit**2, strict=True)))
     v = rng.normal(size=(_STARTS, d)) / math.sqrt(d)
     b = rng.normal(size=_STARTS) - v @ means.mean(axis=0) / unit  # the kinks begin where the laws have their mass

@@ -15,7 +15,8 @@ from scipy.spatial.distance import pdist, squareform
 
 from ..core.errors import FalllineError
 from ..core.status import Status
-from .critic import Game, Units, as_rows, batches, check_size, random_numbers, scores
+from ..parts.generators import generator
+from .critic import Game, Units, as_rows, batches, check_size, scores
 from .density_ratio import adversarial_loss
 
 __all__ = ["AdversarialModel", "Gaussian", "Implicit", "JointMatching"]
@@ -131,12 +132,12 @@ class AdversarialModel:
 
     def sample(self, count: int, key: Array | int = 0) -> np.ndarray:
         """New samples, of shape (count, ...) like the data."""
-        codes = random_numbers(key).normal(size=(check_size("count", count, 1, 10**8), self.latent))
+        codes = generator(key, "sample").normal(size=(check_size("count", count, 1, 10**8), self.latent))
         return self.decode(codes.astype(self.examples.dtype), key)
 
     def decode(self, z: Any, key: Array | int = 0) -> np.ndarray:
         """A draw of x for each code in `z`, of shape (n, latent)."""
-        rows = _drawn(self.decoder, as_rows("z", z, 1, self.latent), random_numbers(key).spawn(2)[0])
+        rows = _drawn(self.decoder, as_rows("z", z, 1, self.latent), generator(key, "decode").spawn(2)[0])
         return (self.units.center + self.units.spread * rows).reshape(-1, *self.examples.shape[1:])
 
     def encode(self, x: Any, key: Array | int = 0) -> Float[np.ndarray, "n latent"]:
@@ -144,7 +145,7 @@ class AdversarialModel:
         if self.encoder is None:
             raise FalllineError("a GAN has no encoder; `alice` and `symmetric_vae` train one")
         rows = self.units(as_rows("x", x, 1, math.prod(self.examples.shape[1:])))
-        return _drawn(self.encoder, rows, random_numbers(key).spawn(2)[1])
+        return _drawn(self.encoder, rows, generator(key, "encode").spawn(2)[1])
 
     @property
     def reconstruction_error(self) -> float:
