@@ -2,6 +2,7 @@
 
 import jax.numpy as jnp
 import numpy as np
+import pandas as pd
 import pytest
 from scipy import stats
 
@@ -100,3 +101,28 @@ def test_counts_that_vary_too_much_are_named():
 def test_what_a_family_cannot_have(y, family, said):
     with pytest.raises(InputError, match=said):
         confidence_distributions(y, family)
+
+
+@pytest.mark.parametrize(
+    ("y", "given", "what"),
+    [
+        ([3, 250, 40, 900], {"family": "poisson"}, "poisson"),
+        (Y, {"sigma": 0.5}, "normal"),
+        (range(30), {}, "independent"),
+    ],
+)
+def test_too_much_spread_and_a_trend_are_named_in_short_records(y, given, what):
+    with pytest.warns(UserWarning, match=f"does not look {what}"):
+        confidence_distributions(y, **given)
+
+
+def test_a_table_is_not_taken_for_records_of_one_count():
+    with pytest.raises(InputError, match="one of its columns"):
+        confidence_distributions(pd.DataFrame(Y), "poisson")
+
+
+def test_infinite_spread_is_never_nan():
+    assert confidence_distributions([1, 2]).std() == np.inf
+    for law in (stats.norm(Y, np.inf), stats.poisson([1, np.inf])):
+        with pytest.raises(InputError, match="out of range"):
+            Predictive(law)

@@ -36,3 +36,11 @@ def test_too_few_rows():
 
 def test_scikit_learn_accepts_it():
     check_estimator(ConfidenceRegressor(), on_skip=None)
+
+
+@pytest.mark.parametrize("column", [np.zeros(14), X.sum(1)])
+def test_a_direction_that_the_fit_never_saw_is_warned_of(column):
+    fit = ConfidenceRegressor().fit(rows := np.column_stack([X, column]), Y)
+    rows[5, -1] += 1
+    with pytest.warns(UserWarning, match="1 of the rows, such as row 5"):
+        fit.predict_interval(rows)

@@ -67,10 +67,16 @@ def test_an_explosion_is_said_with_its_horizon():
 
 
 def test_a_season_is_named():
-    assert "add 12 to the lags" in forecast(np.tile(5 * NOISE[:12], 10) + NOISE).notes[0]
+    assert "try the lags 1,12,13" in forecast(np.tile(5 * NOISE[:12], 10) + NOISE).notes[0]
 
 
 @pytest.mark.parametrize(("y", "said"), [([1, 3, 2], "at least 4"), (np.ones(9), "exactly"), (np.arange(9), "exactly")])
 def test_records_that_say_nothing_of_their_noise(y, said):
     with pytest.raises(InputError, match=said):
         forecast(y)
+
+
+def test_a_walk_and_negative_counts_are_named():
+    assert "random walk" in forecast(NOISE[:30].cumsum(), 6).notes[-1]
+    assert "never negative" in forecast(np.round(NOISE**2)).notes[-1]
+    assert not forecast(NILE[-21:-6], 6, lags=np.array(1)).notes

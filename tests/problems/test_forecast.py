@@ -27,3 +27,17 @@ def test_plain_noise_gets_its_own_quantiles(tmp_path):
     assert "90% by plug-in" in views(made.view(None, None))
     with pytest.raises(InputError, match="did you mean 'sales'"):
         forecast(table(tmp_path, 1), "sale")
+
+
+def test_a_season_that_spoils_only_later_steps_is_a_poor_fit(tmp_path):
+    t = np.arange(400)
+    np.savetxt(tmp_path / "a.csv", t / 20 + np.sin(t * np.pi / 6) + np.random.default_rng(0).normal(0, 0.05, 400))
+    for ahead, ending in {1: Ending.CONVERGED, 6: Ending.POOR_FIT}.items():
+        made = forecast(str(tmp_path / "a.csv"), ahead=ahead)
+        assert made.judge(minimize(made.problem, made.start(None), made.solver)).status.ending is ending
+
+
+def test_the_newest_row_first_is_refused(tmp_path):
+    (tmp_path / "a.csv").write_text("month,sales\n2024-02,3\n2024-01,1\n2023-12,4\n2023-11,2")
+    with pytest.raises(InputError, match="the oldest row first"):
+        forecast(str(tmp_path / "a.csv"))

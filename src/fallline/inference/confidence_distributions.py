@@ -75,10 +75,12 @@ def confidence_distributions(
     - `draws`, `key`: of the parameter, for `total` and `rvs`. All else is in closed form.
 
     **Returns:** a `Predictive` of shape (…) or (…, futures). A warning says so if a single record is plainly not of
-    its family.
+    its family, or not independent.
 
     **Raises:** `InputError` for observations that the family cannot have, or a record that leaves its spread unknown.
     """
+    if hasattr(y, "columns"):  # each of its rows would be taken for a record
+        raise InputError("y", f"a table of shape {y.shape}", "one of its columns")
     y = np.atleast_1d(inputs.as_float64("y", y, "a record of numbers, of shape (n,) or (…, n)"))
     check_choice("family", family, _FAMILIES)
     known = {name: value for name, value in {"sigma": sigma, "trials": trials}.items() if value is not None}
@@ -90,8 +92,11 @@ def confidence_distributions(
     check_draws("draws", draws, y[..., 0].size * (futures or 1))
     random = generator(key, "confidence_distributions")
     laws = _FAMILIES[family](y, random, (int(draws), *y.shape[:-1]), **known)
-    if y.ndim == 1 and (p := _fit_of_family(y, laws[2], random)) < _UNLIKELY:
-        warn(f"y: the record does not look {family} (p = {p:.1g}), so its intervals may not hold")
+    if y.ndim == 1:
+        doubts = {family: min(_fit_of_family(y, laws[2], random), _fit_of_spread(y, laws[2])), "independent": _order(y)}
+        for what, p in doubts.items():
+            if p < _UNLIKELY:
+                warn(f"y: the record does not look {what} (p = {p:.1g}), so its intervals may not hold")
     if futures is not None:
         laws = [law.dist(*(np.repeat(np.expand_dims(a, -1), int(futures), -1) for a in law.args)) for law in laws]
     return Predictive(laws[0], exact=laws[1], plug_in=Predictive(laws[2]))
@@ -174,6 +179,20 @@ def _fit_of_family(y: Any, fitted: Any, random: np.random.Generator) -> float:
     return test.pvalue if len(y) >= 5 else 1.0
 
 
+def _fit_of_spread(y: Any, fitted: Any) -> float:
+    """The p-value of Fisher's test for more variance than the family allows, where χ² is about its law."""
+    n, variance = len(y), fitted.var().item()
+    applies = n * variance >= 10 if hasattr(fitted, "pmf") else fitted.dist.name == "norm"
+    return scipy.special.chdtrc(n - 1, n * y.var() / variance) if applies and n > 1 else 1.0
+
+
+def _order(y: Any) -> float:
+    """The p-value of a test for neighbors whose ranks are alike, as in a series with a trend or a memory."""
+    ranks = scipy.stats.rankdata(y) - (len(y) + 1) / 2
+    products = ranks[1:] * ranks[:-1]
+    return scipy.special.ndtr(-products.sum() / (np.linalg.norm(products) or 1))
+
+
 def likelihood_draws(
     loss: Callable[..., Any], estimate: PyTree, *, args: tuple = (), draws: int = 10_000, key: Any = 0
 ) -> PyTree:
@@ -215,6 +234,7 @@ def bootstrap_draws(fit: Callable[[np.ndarray], PyTree], y: Any, *, draws: int =
 
     **Arguments:**
     - `fit`: `rows -> parameters`, a pytree of numbers, in coordinates without bounds: the logarithm of a scale.
+      The rows are an array of NumPy, also where `y` is a table.
     - `y`: independent observations, of shape (n, …). With fewer than some thirty the intervals are too narrow.
 
     **Returns:** a pytree like that of `fit`, in float64, each leaf with a first axis of `draws`.

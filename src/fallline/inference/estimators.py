@@ -10,7 +10,7 @@ from scipy import special, stats
 from sklearn.base import BaseEstimator, RegressorMixin
 from sklearn.utils.validation import check_is_fitted, validate_data
 
-from ..core.errors import InputError
+from ..core.errors import InputError, warn
 from ..core.inputs import as_float64
 from ..parts.generators import generator
 from .predictive import Predictive, check_draws, tails
@@ -36,6 +36,7 @@ class ConfidenceRegressor(RegressorMixin, BaseEstimator):
         checked: Any = validate_data(self, X, y, dtype=np.float64, y_numeric=True, skip_check_array=is_plain)
         self._fit = fit = regression(checked[0], checked[1].astype(np.float64))
         self.coef_, self.intercept_, self.sigma_ = fit.beta[1:], fit.beta[0] - fit.center @ fit.beta[1:], fit.sigma
+        self._seen = np.array(checked[0]) if len(fit.root) < len(fit.beta) else None  # only if columns are dependent
         return self
 
     def predict(self, X: Any) -> Float[np.ndarray, " n"]:
@@ -62,7 +63,13 @@ class ConfidenceRegressor(RegressorMixin, BaseEstimator):
 
     def _rows(self, X: Any) -> Any:
         check_is_fitted(self, "coef_")
-        return validate_data(self, X, reset=False, dtype=np.float64, skip_check_array=_is_plain(X, 2))
+        rows = validate_data(self, X, reset=False, dtype=np.float64, skip_check_array=_is_plain(X, 2))
+        if self._seen is not None and len(new := self._fit.beyond(self._seen, rows)):
+            warn(
+                f"X: the fit says nothing about {len(new)} of the rows, such as row {new[0]}, and their intervals do "
+                "not hold. They vary a column that was constant, or that followed from others, in `fit`"
+            )
+        return rows
 
     def _upper_tails(self) -> list[float]:
         levels = as_float64("confidence_level", self.confidence_level, "a probability, or a list of them")

@@ -82,7 +82,7 @@ class Forecast(Predictive):
         table = np.vstack([self.ppf(q[:, None]).T, self.total().ppf(q)])
         decimals = max(0, 2 - math.floor(math.log10(table[0, 2] - table[0, 1])))
         names = [*(f"step {step}" for step in range(1, len(table))), "total"]
-        return {name: [f"{x:.{decimals}f}" for x in row] for name, row in zip(names, table, strict=True)}
+        return {name: [f"{x:z.{decimals}f}" for x in row] for name, row in zip(names, table, strict=True)}
 
     def __str__(self) -> str:
         rows = {"": ["median", "90% from", "to"], **self.table()}
@@ -109,7 +109,8 @@ def forecast(
     - `bootstrap`: draw the parameters by resampling the residuals, which also corrects the bias of least squares.
     - `draws`, `key`: how many draws of the parameters, and their key or seed.
 
-    **Returns:** a `Forecast`. Printed, it also says how often such intervals held in the record's own past.
+    **Returns:** a `Forecast`. Printed, it also says how often such intervals held in the record's own past; that
+    check is always made without the bootstrap.
 
     **Raises:** `InputError` for a record that is too short or has no noise, and for more steps than a series that
     explodes allows. Within that horizon a warning says that it explodes.
@@ -123,6 +124,10 @@ def forecast(
     futures, plug_in = _futures(y, steps, lags, fit, *drawn)
     if (wild := 1 - len(futures.means) / draws) >= 0.001:
         notes.append(f"{wild:.1%} of the draws explode within {steps} steps, and are left out.")
+    if y.min() >= 0 and (below := futures.cdf(np.zeros(steps)).max()) > 0.05:
+        notes.append(f"The record is never negative, the forecast up to {below:.0%} of the time: try its square roots.")
+    if not bootstrap and steps > max(1, len(y) / 20) and _may_wander(fit):
+        notes.append("This may be a random walk. Later steps then hold too seldom, except with `bootstrap=True`.")
     return Forecast(futures, y, lags, notes, Forecast(plug_in, y, lags))
 
 
@@ -234,6 +239,11 @@ def _explosion(fit: Regression, lags: Any, steps: int) -> list[str]:
     return [note]
 
 
+def _may_wander(fit: Regression) -> bool:
+    """Whether Σₖ φₖ is above ½, and may be 1 by Dickey and Fuller's test at 5%. Least squares makes it too small."""
+    return bool(1 - fit.beta[1:].sum() < min(0.5, 2.86 * fit.sigma * float(np.linalg.norm(fit.root[:, 1:].sum(1)))))
+
+
 def _missed_lag(fit: Regression, lags: Any) -> list[str]:
     """Name the lag at which the residuals are most alike, if by 3.5 standard errors or more."""
     errors, count = fit.residuals / np.linalg.norm(fit.residuals), len(fit.residuals)
@@ -241,7 +251,8 @@ def _missed_lag(fit: Regression, lags: Any) -> list[str]:
     lag = max(alike, key=lambda k: abs(alike[k]), default=None)
     if lag is None or abs(alike[lag]) < 3.5 / math.sqrt(count):
         return []
-    return [f"Errors {lag} steps apart have correlation {alike[lag]:.2f}: add {lag} to the lags."]
+    better = ",".join(map(str, sorted({*lags, lag, *(lags + lag)})))  # the earlier error has lags of its own
+    return [f"Errors {lag} steps apart have correlation {alike[lag]:.2f}: try the lags {better}."]
 
 
 def _shortest(lags: Any) -> int:
@@ -252,7 +263,7 @@ def _shortest(lags: Any) -> int:
 def _checked(y: Any, steps: Any, lags: Any) -> tuple[np.ndarray, int, np.ndarray]:
     y = as_float64("y", y, "a series of numbers, of shape (n,)", ndim=1)
     check_count("steps", steps, 1)
-    if isinstance(lags, Sequence | np.ndarray):
+    if isinstance(lags, Sequence) or np.ndim(lags):
         check_counts("lags", lags, 1)
         listed = np.unique(np.asarray(lags, int))
     else:

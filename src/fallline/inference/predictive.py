@@ -89,7 +89,7 @@ class Predictive:
     def std(self) -> Any:
         """The standard deviation, of the observation's own noise and of the doubt about its parameters."""
         if self._exact is not None:
-            return self._exact.std() + np.zeros(self.shape)
+            return np.fmin(self._exact.std(), np.full(self.shape, np.inf))  # SciPy has NaN for Cauchy's tails
         means, variances = self.family.stats(**self.parameters)
         return np.sqrt(variances.mean(0) + means.var(0))
 
@@ -193,8 +193,9 @@ def _parameters(argument: str, law: Any) -> tuple[Any, dict[str, Any]]:
         parameters = dict(zip(given, np.broadcast_arrays(*arrays), strict=True))
     except ValueError:
         raise InputError(argument, f"parameters of the shapes {shapes}", "shapes that broadcast") from None
+    sizes = [parameters[name] for name in ("loc", "scale", "mu") if name in parameters]  # others may be infinite
     with np.errstate(invalid="ignore"):
-        wrong = np.isnan(family.support(**parameters)).any(0) | ~np.isfinite(parameters["loc"])
+        wrong = np.isnan(family.support(**parameters)).any(0) | ~np.isfinite(sizes).all(0)
     if wrong.any() or not wrong.size:
         got = f"{family.name} with {wrong.sum()} of {wrong.size} parameters out of range"
         raise InputError(argument, got, "draws that the distribution allows: draw the logarithm of what is positive")

@@ -37,6 +37,12 @@ class Regression(NamedTuple):
         design = self.design(rows)
         return self.freedom, design @ self.beta, self.sigma * np.sqrt(1 + np.sum((design @ self.root.T) ** 2, axis=1))
 
+    def beyond(self, seen: Any, rows: Any) -> np.ndarray:
+        """The numbers of the `rows` that are no combination of those that the fit has `seen`."""
+        old, new = self.design(seen), self.design(rows)
+        rest = new - new @ self.root.T @ ((old @ self.root.T).T @ old)
+        return np.flatnonzero(np.any(np.abs(rest[:, 1:]) > 1e-6 * np.abs(seen).max(0), axis=1))
+
     def draw(self, draws: int, random: np.random.Generator) -> tuple[Any, Any]:
         """Draws of β, of shape (draws, 1 + p), and of σ, of shape (draws, 1). Each β is drawn with its own σ."""
         sigmas = self.sigma * np.sqrt(self.freedom / random.chisquare(self.freedom, (draws, 1)))

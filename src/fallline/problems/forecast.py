@@ -8,6 +8,7 @@ and the run starts there. The intervals are those of `inference.forecast` around
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -30,7 +31,12 @@ __all__ = ["forecast"]
 
 
 def forecast(
-    data: str | None = None, column: str | None = None, ahead: int = 6, lags: Any = None, level: float = 0.9
+    data: str | None = None,
+    column: str | None = None,
+    ahead: int = 6,
+    lags: Any = None,
+    level: float = 0.9,
+    bootstrap: bool = False,
 ) -> Instance:
     """Forecast the next values of a series and their total, and say how often such intervals held in its past.
 
@@ -40,12 +46,13 @@ def forecast(
     - `ahead`: how many steps.
     - `lags`: on how many earlier values one depends, 1 by default, or on which: `1,12,13` for months with a season.
     - `level`: the probability of the intervals.
+    - `bootstrap`: correct the bias of least squares, for a short record that wanders. The check is made without it.
 
     **Raises:** `InputError` for a file that cannot be used, an unknown column, and as `inference.forecast` does.
     """
     check_count("ahead", ahead, 1)
     name, y = ("the Nile's yearly flow", nile()) if data is None else _read(Path(data), column)
-    found = forecasting.forecast(y, ahead, lags=1 if lags is None else lags)
+    found = forecasting.forecast(y, ahead, lags=1 if lags is None else lags, bootstrap=bootstrap)
     table, percent = found.table(level), f"{100 * level:g}%"
     said = {step: f"{median}, {percent} from {low} to {high}" for step, (median, low, high) in table.items()}
     try:
@@ -61,9 +68,14 @@ def forecast(
         return {name: Fan(y, found.median(), intervals)}
 
     def judge(solution: Solution) -> Solution:
-        if past is None or scipy.stats.binom.cdf(round(past.held[0] * past.forecasts), past.forecasts, level) > 1e-3:
+        if past is None:
             return solution
-        return overruled(solution, Ending.POOR_FIT, f"{percent} intervals held {past.held[0]:.0%} in the record's past")
+        for step, held in enumerate(past.held[:-1], 1):
+            trials = past.forecasts // step  # those that do not overlap
+            if scipy.stats.binom.cdf(round(held * trials), trials, level) <= 1e-3:
+                reason = f"{percent} intervals for step {step} held {held:.0%} in the record's past"
+                return overruled(solution, Ending.POOR_FIT, reason)
+        return solution
 
     return Instance(
         problem=Residuals(_predict, real(design), real(targets), sigma=(len(targets) / 2) ** 0.5),
@@ -85,4 +97,8 @@ def _read(path: Path, column: Any) -> tuple[str, np.ndarray]:
     table = read_table(path)
     name = table.names[-1] if column is None else str(column)
     check_choice("column", name, table.names)
+    times = [cells[0] for _, cells in table.rows]
+    are_dates = name != table.names[0] and all(re.fullmatch(r"(1[6-9]|20)\d\d([-/]\d\d.*)?", time) for time in times)
+    if are_dates and sorted(times) != times == sorted(times, reverse=True):
+        raise InputError("data", f"{path}, which runs from {times[0]} back to {times[-1]}", "the oldest row first")
     return f"{name} in {path.name}", table.numbers(name)
