@@ -110,3 +110,19 @@ def test_pairs_choose_the_sign_of_the_code():
 def test_bad_input(given):
     with pytest.raises(InputError, match=f"^{next(iter(given))}: "):
         inference.alice(**{"x": X, **given})
+
+
+def test_a_steep_ratio_is_reached_or_said_to_be_too_flat():
+    assert inference.log_ratio(X + 3, Y[:8000], "quadratic").divergence().value == pytest.approx(9, rel=0.1)
+    with pytest.warns(UserWarning, match="too flat"):
+        inference.log_ratio(X + 3, Y[:8000], "quadratic", learning_rate=0.005)
+
+
+def test_an_outlier_is_warned_of():
+    with pytest.warns(UserWarning, match="outliers in column 0"):
+        inference.log_ratio(np.append(X[1:], np.float32(99_999)), Y[:8000], "quadratic")
+
+
+def test_columns_are_generated_in_their_own_units():
+    model = inference.gan(np.column_stack([1e4 * X, Y]), hidden=0, critic="quadratic")
+    np.testing.assert_allclose(model.sample(1000).std(0), [1e4, 1], rtol=0.3)

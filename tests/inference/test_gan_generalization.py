@@ -2,6 +2,7 @@
 
 import jax
 import numpy as np
+import pandas as pd
 import pytest
 from scipy.stats import norm
 
@@ -112,3 +113,22 @@ def test_wasserstein_on_a_line_and_the_samples_needed():
 def test_bad_input(name, call):
     with pytest.raises(InputError, match=f"^{name}: "):
         call()
+
+
+def test_neither_a_near_duplicate_in_real_data_nor_an_offset_spoils_the_count():
+    copies, real = np.repeat(REAL[:20], 5, axis=0) + 0.01 * REAL[:100], np.vstack([REAL, REAL[0] + 1e-4])
+    with jax.enable_x64(False):
+        assert inference.diversity(1e9 + copies, 1e9 + real).collisions == 200
+
+
+def test_tables_in_another_order_or_beyond_32_bits():
+    table = pd.DataFrame(REAL)
+    with pytest.raises(InputError, match="the order that generated has"):
+        inference.diversity(table, table.iloc[:, ::-1])
+    with jax.enable_x64(False), pytest.warns(UserWarning, match="too little for 32 bits"):
+        inference.critic_distance(1e9 + table, 1e9 + table, np.abs)
+
+
+def test_a_collapsed_column_in_small_units_is_seen():
+    found = inference.critic_distance(X * np.float32([1e4, 0]), Y * np.float32([1e4, 1]), "mixture")
+    assert found.value > 5 * found.error

@@ -25,9 +25,9 @@ symmetric VAE is reconstructed from that paper's abstract, and was not checked a
 Guarantee: with the best critic the symmetric KL is 0 exactly if the joint laws agree, and −E_q log p(x|z) is at least
 the entropy of x given z. For the training there is none.
 
-Departures: the data are centered and divided by their spread, so that the weights do not depend on units. The learning
-rate falls to 0 in the second half. Layers have 64 units, not 256. The standard deviations of the symmetric VAE do not
-depend on the input.
+Departures: the data are centered and divided by their spread, so that the weights do not depend on units; a column
+with a far smaller range than the others is stretched. The learning rate falls to 0 in the second half. Layers have 64
+units, not 256. The standard deviations of the symmetric VAE do not depend on the input.
 
 Use `log_ratio` for importance weights and divergences of overlapping samples, and `alice` for a generator with codes.
 Whether ALI or a GAN loses modes depends on the seed: compare medians. The losses "kl", "js" and "pearson" have almost
@@ -204,7 +204,7 @@ def _train(
     check_nonnegative("noise", noise)
     turns = check_size("critic_steps", critic_steps, 1, 100), check_size("generator_steps", generator_steps, 1, 100)
     size = check_size("batch_size", batch_size)
-    units = Units.of(rows := x.reshape(len(x), -1))
+    units = Units.balanced(rows := x.reshape(len(x), -1))
     critics = {"joint": networks.critic(critic, rows.shape[1] + (0 if laws[1] is None else latent))}
     weights = {}
     for name, (form, weight, inputs) in terms.items():

@@ -68,6 +68,7 @@ def diversity(
 
     Two samples count as the same if their Euclidean distance is below 0.9 times that of the closest two different
     real ones. Copies with more noise than that count as different: raise `quantile`, or pass features of the samples.
+    Up to a tenth of the real ones may be near-duplicates themselves, if these are twice as close as any other pair.
 
     **Arguments:**
     - `generated`, `real`: independent samples, of shapes (n, ...) and (m, ...). To count N takes about 15 √N of each.
@@ -80,7 +81,7 @@ def diversity(
 
     **Raises:** `InputError` for samples that cannot be used, such as fewer than 10 different real ones.
     """
-    generated, real = two_samples(2, generated=generated, real=real)
+    generated, real = two_samples(2, wide=True, generated=generated, real=real)
     check_fraction("quantile", quantile)
     size, rng = check_size("batch_size", batch_size, 10, 20_000), generator(key, "diversity")
     threshold, real_rate = _calibrate(real[rng.permutation(len(real))[:size]], quantile)
@@ -116,7 +117,9 @@ def _calibrate(real: np.ndarray, quantile: float) -> tuple[float, float]:
     if len(real) < 10:
         raise InputError("real", f"{len(real)} different samples", "at least 10, to tell how close real ones come")
     apart = _distances(real)
-    threshold = _MARGIN * float(np.quantile(apart.min(axis=1), quantile))
+    nearest = np.sort(apart.min(axis=1))
+    jumps = np.flatnonzero((nearest[1:] > 2 * nearest[:-1])[: len(real) // 10])  # below one are near-duplicates
+    threshold = _MARGIN * float(np.quantile(nearest[jumps.max(initial=-1) + 1 :], quantile))
     return threshold, _rates(int(np.sum(apart < threshold)) // 2, math.comb(len(real), 2), 0.0)[1]
 
 

@@ -223,27 +223,44 @@ class Units(eqx.Module):
         center = rows.mean(axis=0, dtype=np.float64)
         return Units(center.astype(rows.dtype), np.where(spread > 0, spread, 1).astype(rows.dtype))
 
+    @staticmethod
+    def balanced(rows: np.ndarray) -> Units:
+        """One spread for all columns, as pixels want, but its own for a column that would be overlooked in it."""
+        common, ranges = Units.of(rows), np.ptp(rows, axis=0)
+        own = np.maximum(Units.of(rows, by_column=True).spread, ranges / 6)  # rare values do not become huge
+        return Units(common.center, np.where((ranges > 0) & (ranges < 2 * common.spread), own, common.spread))
+
     def __call__(self, rows: Any) -> Any:
         return (rows - self.center) / self.spread
 
 
-def as_rows(name: str, sample: Any, least: int = 1, columns: int | None = None) -> Float[np.ndarray, "n d"]:
-    """A sample of shape (n, ...) as a matrix of at least `least` finite rows, or an `InputError`."""
+def as_rows(
+    name: str, sample: Any, least: int = 1, columns: int | None = None, wide: bool = False
+) -> Float[np.ndarray, "n d"]:
+    """A sample of shape (n, ...) as a matrix of at least `least` finite rows, float64 if `wide`, or an `InputError`."""
     expected = f"an array of at least {least} samples along its first axis"
     expected += "" if columns is None else f", each of {columns} numbers"
     if is_traced(sample):
         raise InputError(name, "a traced array", "samples outside jit")
-    array = np.asarray(inputs.as_floats(name, sample, expected))
+    array = np.asarray((inputs.as_float64 if wide else inputs.as_floats)(name, sample, expected))
     if array.ndim == 0 or len(array) < least or columns not in (None, array[0].size):
         raise InputError(name, trees.describe(array), expected)
-    return array.reshape(len(array), -1).astype(trees.real_dtype(array), copy=False)
+    rows = array.reshape(len(array), -1).astype(float if wide else trees.real_dtype(array), copy=False)
+    if least > 1 and (given := np.reshape(np.asarray(sample), rows.shape)).itemsize > rows.itemsize:
+        ranges, sizes = np.ptp(given, axis=0), np.abs(given[0])
+        if (lost := (1e-14 * sizes < ranges) & (ranges < 1e-5 * sizes)).any():
+            warn(f"{name}: column {lost.argmax()} varies too little for 32 bits. Subtract a typical value from it")
+    return rows
 
 
-def two_samples(least: int, **samples: Any) -> tuple[np.ndarray, np.ndarray]:
+def two_samples(least: int, wide: bool = False, **samples: Any) -> tuple[np.ndarray, np.ndarray]:
     """Two samples, given by their names, as matrices with the same columns and dtype."""
     first, second = samples.items()
-    x = as_rows(*first, least)
-    y = as_rows(*second, least, x.shape[1])
+    x = as_rows(*first, least, None, wide)
+    y = as_rows(*second, least, x.shape[1], wide)
+    names, others = (list(getattr(sample, "columns", ())) for sample in samples.values())
+    if names != others and set(names) == set(others):
+        raise InputError(second[0], f"the columns {others}", f"the order that {first[0]} has, {names}")
     return x.astype(np.result_type(x, y), copy=False), y.astype(np.result_type(x, y), copy=False)
 
 

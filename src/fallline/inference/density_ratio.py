@@ -19,6 +19,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.nn import softplus
 from jaxtyping import Array, Float
+from scipy.special import expit
 
 from ..core import trees
 from ..core.errors import InputError, check_choice, in_one_line, warn
@@ -167,7 +168,7 @@ def log_ratio(
     fit: str = "js",
     width: int = 64,
     hidden: int = 2,
-    learning_rate: float = 5e-3,
+    learning_rate: float | None = None,
     steps: int = 1000,
     key: Array | int = 0,
     **options: Any,
@@ -184,16 +185,24 @@ def log_ratio(
       Equinox module from one row, with standardized columns, to a scalar.
     - `fit`: the divergence whose bound the critic makes large. "js" is logistic regression; "kl", "reverse-kl" and
       "pearson" have the same optimum, and more noise.
-    - `learning_rate`, `steps`: of Adam. `key`: for all that is random.
+    - `learning_rate`, `steps`: of Adam. The rate is 0.005 by default; the few weights of "quadratic" have farther to
+      go, and for d columns its rate is 0.3/d if that is more.
+    - `key`: for all that is random.
     - `options`: `callback`, `checkpoint` and `progress` of `minimize`.
 
-    **Returns:** a `LogRatio`. A warning says if the samples overlap too little to determine a ratio.
+    **Returns:** a `LogRatio`. A warning says if the samples overlap too little to determine a ratio, if outliers
+    hide the other rows, or if the held-out rows show that the ratio is too flat.
 
     **Raises:** `InputError` for samples and numbers that cannot be used; `RunError` if the training diverges.
     """
     x, y = two_samples(16, x=x, y=y)
     check_choice("fit", fit, _BOUNDS)
-    rng, units = generator(key, "log_ratio"), Units.of(np.concatenate([x, y]), by_column=True)
+    if learning_rate is None:
+        learning_rate = max(5e-3, 0.3 / x.shape[1]) if isinstance(critic, str) and critic == "quadratic" else 5e-3
+    rng, units = generator(key, "log_ratio"), Units.of(both := np.concatenate([x, y]), by_column=True)
+    bulk = np.ptp(np.quantile(both, [0.01, 0.99], axis=0, method="nearest"), axis=0)
+    if (hidden_by_outliers := (bulk > 0) & (units.spread > 3 * bulk)).any():
+        warn(f"x, y: outliers in column {hidden_by_outliers.argmax()} hide its other values. Clip or transform it")
     start = Networks(rng, x.dtype, width, hidden).critic(critic, x.shape[1])
     parts = (np.split(rng.permutation(units(a)), np.cumsum([len(a) // 4, min(len(a) // 8, _GUARD)])) for a in (x, y))
     held_out, guard, training = zip(*parts, strict=True)
@@ -201,9 +210,12 @@ def log_ratio(
     run = play(game, (start,), learning_rate, steps, rng, options)
     new, seen = (tuple(np.asarray(scores(run.x[0], a)) for a in rows) for rows in (held_out, training))
     found = LogRatio(run.x[0], units, new, seen, run.status)
+    slope, error = difference(new[0] * expit(-new[0]), new[1] * expit(new[1]))  # of the likelihood of c·f, at c = 1
     if found.accuracy > 0.98:
         warn(
             f"x, y: {found.accuracy:.0%} of the held-out rows are told apart, so the samples hardly overlap. "
             "The size of the ratio, and all divergences but 'js', depend on the training and not on the data"
         )
+    elif slope > 5 * error:
+        warn("steps: the ratio is too flat, and divergences are too small. Take more, or a larger learning_rate")
     return found

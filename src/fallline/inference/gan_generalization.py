@@ -86,7 +86,8 @@ def critic_distance(
     - `critic`: "gaussian", whose distance is in the units of the data and at most W₁; "mixture", of `components`
       Gaussians; "invertible", for networks of `layers` layers whose activation has the least slope `slope`; or the
       statistics T of an exponential family, a function from rows (n, d) to an array (n, k), which needs no training.
-      A step for "invertible" takes time d³: with 64 features the defaults take a minute.
+      A step for "invertible" takes time d³: with 64 features the defaults take a minute. Like W₁, "gaussian"
+      overlooks a column in far smaller units than the others; for "mixture" and "invertible" it is stretched.
     - `bound`: on the critic's weights, for data with mean 0 and spread 1. Compare distances at the same bound only.
     - `starts`: so many critics take `steps` steps each, and the best on the training rows is measured.
     - `key`: for all that is random. `options`: `callback`, `checkpoint` and `progress` of `minimize`.
@@ -111,7 +112,8 @@ def critic_distance(
         check_allocation("starts", starts, 64 * starts * math.prod(shape), "take fewer, or fewer features")
         return (rng.normal(size=(starts, *shape)) / math.sqrt(shape[-1] if shape else 1)).astype(x.dtype)
 
-    d, units, most = x.shape[1], Units.of(y), np.asarray(bound, x.dtype)
+    units = Units.of(y) if critic == "gaussian" else Units.balanced(y)
+    d, most = x.shape[1], np.asarray(bound, x.dtype)
     if critic == "gaussian":
         start = Neurons(draw(d), draw(), most)
     elif critic == "mixture":
@@ -229,7 +231,7 @@ def empirical_wasserstein(x: Any, y: Any) -> float:
 
     **Raises:** `InputError` for samples of different shapes, and for more than the memory holds n² distances of.
     """
-    x, y = two_samples(1, x=x, y=y)
+    x, y = two_samples(1, wide=True, x=x, y=y)
     if len(x) != len(y):
         raise InputError("y", trees.describe(y), f"as many samples as x has, {len(x)}")
     check_allocation("x", f"{len(x)} samples", 16 * len(x) ** 2, "take fewer")

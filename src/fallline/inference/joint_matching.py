@@ -150,13 +150,14 @@ class AdversarialModel:
     @property
     def reconstruction_error(self) -> float:
         """The squared error of encoding and decoding `examples`, over their variance: 2 if the codes say nothing."""
-        return float(np.mean(((self.decode(self.encode(self.examples)) - self.examples) / self.units.spread) ** 2))
+        x, again = (self.units(a.reshape(len(a), -1)) for a in (self.examples, self.decode(self.encode(self.examples))))
+        return float(np.mean((again - x) ** 2) / np.mean(x**2))
 
     @property
     def told_apart(self) -> float:
         """How often the nearest neighbor, among `examples` and as many samples, is of one's own kind: 0.5 is ideal."""
         n = len(self.examples)
-        apart = squareform(pdist(np.concatenate([self.examples, self.sample(n)]).reshape(2 * n, -1)))
+        apart = squareform(pdist(self.units(np.concatenate([self.examples, self.sample(n)]).reshape(2 * n, -1))))
         np.fill_diagonal(apart, np.inf)
         return float(np.mean(apart.argmin(axis=1) // n == np.arange(2 * n) // n))
 
