@@ -53,19 +53,8 @@ from ..core import trees
 from ..core.errors import InputError, check_choice, check_positive, in_one_line
 from ..core.inputs import as_floats
 from ..core.memory import check_allocation
-from .critic import (
-    Contrast,
-    CriticDistance,
-    Game,
-    Units,
-    as_rows,
-    check_size,
-    difference,
-    play,
-    random_numbers,
-    scores,
-    two_samples,
-)
+from ..parts.generators import generator
+from .critic import Contrast, CriticDistance, Game, Units, as_rows, check_size, difference, play, scores, two_samples
 from .restricted_critics import Inverses, Mixtures, Neurons, check_slope
 
 __all__ = [
@@ -97,7 +86,8 @@ def critic_distance(
     - `critic`: "gaussian", whose distance is in the units of the data and at most W₁; "mixture", of `components`
       Gaussians; "invertible", for networks of `layers` layers whose activation has the least slope `slope`; or the
       statistics T of an exponential family, a function from rows (n, d) to an array (n, k), which needs no training.
-      A step for "invertible" takes time d³: with 64 features the defaults take a minute.
+      A step for "invertible" takes time d³: with 64 features the defaults take a minute. Like W₁, "gaussian"
+      overlooks a column in far smaller units than the others; for "mixture" and "invertible" it is stretched.
     - `bound`: on the critic's weights, for data with mean 0 and spread 1. Compare distances at the same bound only.
     - `starts`: so many critics take `steps` steps each, and the best on the training rows is measured.
     - `key`: for all that is random. `options`: `callback`, `checkpoint` and `progress` of `minimize`.
@@ -108,7 +98,7 @@ def critic_distance(
     check_positive("bound", bound)
     check_slope(slope)
     components, layers = check_size("components", components), check_size("layers", layers, 1, 100)
-    starts, rng = check_size("starts", starts, 2), random_numbers(key)
+    starts, rng = check_size("starts", starts, 2), generator(key, "critic_distance")
     if callable(critic):
         x, y = _statistics(critic, x), _statistics(critic, y)
     (x, new_x), (y, new_y) = (np.array_split(rng.permutation(a), 2) for a in (x, y))
@@ -122,7 +112,8 @@ def critic_distance(
         check_allocation("starts", starts, 64 * starts * math.prod(shape), "take fewer, or fewer features")
         return (rng.normal(size=(starts, *shape)) / math.sqrt(shape[-1] if shape else 1)).astype(x.dtype)
 
-    d, units, most = x.shape[1], Units.of(y), np.asarray(bound, x.dtype)
+    units = Units.of(y) if critic == "gaussian" else Units.balanced(y)
+    d, most = x.shape[1], np.asarray(bound, x.dtype)
     if critic == "gaussian":
         start = Neurons(draw(d), draw(), most)
     elif critic == "mixture":
@@ -186,7 +177,7 @@ def smoothed_critic_distance(
         raise InputError("noises", noises, expected)
     if settings.get("checkpoint") is not None:
         raise InputError("checkpoint", settings["checkpoint"], "None, since each noise has a run of its own")
-    units, rng = Units.of(y), random_numbers(key)
+    units, rng = Units.of(y), generator(key, "smoothed_critic_distance")
     u, v = (rng.normal(size=a.shape).astype(a.dtype) for a in (x, y))
     settings["key"] = int(rng.integers(2**31))
     found = {b: critic_distance(units(x) + b * u, units(y) + b * v, critic, **settings) for b in map(float, noises)}
@@ -226,7 +217,7 @@ def gaussian_critic_distance(means: Any, covariances: Any, radius: float, *, key
     check_positive("radius", radius)
     if radius * (1 + 1e-6) < (longest := np.linalg.norm(means, axis=1).max()):
         raise InputError("radius", radius, f"at least the length of both means, {longest:.6g}")
-    unit, rng = math.sqrt(variances.mean()), random_numbers(key)
+    unit, rng = math.sqrt(variances.mean()), generator(key, "gaussian_critic_distance")
     game = _Populations(tuple(zip(means / unit, covariances / unit**2, strict=True)))
     v = rng.normal(size=(_STARTS, d)) / math.sqrt(d)
     b = rng.normal(size=_STARTS) - v @ means.mean(axis=0) / unit  # the kinks begin where the laws have their mass
@@ -240,7 +231,7 @@ def empirical_wasserstein(x: Any, y: Any) -> float:
 
     **Raises:** `InputError` for samples of different shapes, and for more than the memory holds n² distances of.
     """
-    x, y = two_samples(1, x=x, y=y)
+    x, y = two_samples(1, wide=True, x=x, y=y)
     if len(x) != len(y):
         raise InputError("y", trees.describe(y), f"as many samples as x has, {len(x)}")
     check_allocation("x", f"{len(x)} samples", 16 * len(x) ** 2, "take fewer")
