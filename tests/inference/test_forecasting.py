@@ -80,3 +80,8 @@ def test_a_walk_and_negative_counts_are_named():
     assert "random walk" in forecast(NOISE[:30].cumsum(), 6).notes[-1]
     assert "never negative" in forecast(np.round(NOISE**2)).notes[-1]
     assert not forecast(NILE[-21:-6], 6, lags=np.array(1)).notes
+
+
+def test_masked_values_are_not_taken_for_data():
+    with pytest.raises(InputError, match="y: got 1 masked"):
+        forecast(np.ma.masked_less(NILE, 500))
