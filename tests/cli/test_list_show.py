@@ -20,7 +20,7 @@ PROBLEMS = {
     "linear-autoencoder": {"rank": 10, "scale": 0.1},
     "color-transfer": {"data": None, "like": None, "levels": 16, "eta": 1200.0},
     "digits-on-workers": {"workers": 8, "batch_size": 16, "hidden": 32, "by_label": False, "exact": False},
-    "forecast": {"data": None, "column": None, "ahead": 6, "lags": None, "level": 0.9},
+    "forecast": {"data": None, "column": None, "ahead": 6, "lags": None, "level": 0.9, "bootstrap": False},
     "land-cover": {"data": None, "labels": None, "updates": 150, "seed": 0},
     "missing-entries": {"data": None, "rank": 3, "known": 0.2, "held_out": 0.1, "noise": 0.1, "seed": 0},
     "phase-retrieval": {"data": None, "method": "truncated-amplitude", "noise": 0.1, "seed": 0},
