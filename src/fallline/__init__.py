@@ -44,6 +44,7 @@ if TYPE_CHECKING:  # editors and type checkers do not run `__getattr__`
     from . import landscape as landscape
     from . import networks as networks
     from . import online as online
+    from . import policy as policy
     from . import problems as problems
     from . import recovery as recovery
     from . import structure as structure

@@ -1,0 +1,195 @@
+"""Normalized policy gradients: their rates with noisy oracles, and what is left of them after 1,000 episodes."""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+import equinox as eqx
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jaxtyping import Array
+
+from ...core.sweep import sweep
+from ...parts.curvature import gradient_and_hvp
+from ...policy.normalized_policy_gradient import METHODS, policy_gradient, tracked_gradient
+from ...policy.rollout import PolicyProblem
+from ...policy.tasks import point_mass
+from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
+from ..drawing import COLORS
+from ..statistics import exponent
+
+__all__ = ["CLAIMS"]
+
+_SEEDS = {Scale.SMOKE: 8, Scale.SMALL: 8, Scale.FULL: 64}
+
+
+# ---- rates with noisy oracles -------------------------------------------------------------------
+
+_STEPS = (1000, 8000, 64000)
+_SLOPES = {"n-harpg": -1.08, "n-pg-igt": -0.84, "momentum": -0.68}
+
+
+def _wavy(x: Array) -> Array:
+    return jnp.sum(x**2 + 3 * jnp.sin(x) ** 2)
+
+
+def _oracles(scale: Scale, seeds: int) -> Built:
+    @functools.cache
+    def values(method: str) -> list[float]:
+        update: Any = tracked_gradient(1.5, method, "paper")
+
+        def step(carry: Any, key: Array) -> Any:
+            (x, state), (where, own) = carry, jax.random.split(key)
+            query, noise, product = update.query(state, x, where), jax.random.normal(own, (2, 10)), None
+            if query.between is not None:
+                product = gradient_and_hvp(_wavy, query.between, query.vector)[2]
+                product += jnp.linalg.norm(query.vector) * noise[1]
+            move, state = update.update(jax.grad(_wavy)(query.point) + noise[0], state, query=query, product=product)
+            return (x + move, state), _wavy(x + move)
+
+        def run(seed: Array) -> Array:
+            x = jnp.full(10, 3.0, float)
+            return jax.lax.scan(step, (x, update.init(x)), jax.random.split(jax.random.key(seed), _STEPS[-1]))[1]
+
+        return np.mean(np.asarray(jax.jit(jax.vmap(run))(jnp.arange(seeds))), axis=0)[np.array(_STEPS) - 1].tolist()
+
+    x = np.linspace(1e-3, 30, 30_000)
+    dominance = np.min((2 * x + 3 * np.sin(2 * x)) ** 2 / (2 * (x**2 + 3 * np.sin(x) ** 2)))
+    return {"values": values}, [Check("gradient dominance: least ‖∇f‖²/2f on a grid", float(dominance), ">=", 1 / 32)]
+
+
+def _rates(track: Track, values: Any, ahead: str) -> Measured:
+    return {name: values(ahead if name == "n-pg-igt" else name) for name in track(_SLOPES, "methods")}
+
+
+def _are_ordered(measured: Measured) -> Checks:
+    for name, slope in _SLOPES.items():
+        off = abs(exponent(_STEPS, measured[name]) - slope)
+        yield Check(f"{name}: distance of the slope from {slope}", off, "<=", 0.15)
+    yield Check("final value, momentum over N-PG-IGT", measured["momentum"][-1] / measured["n-pg-igt"][-1], ">=", 5)
+    yield Check("final value, N-PG-IGT over N-HARPG", measured["n-pg-igt"][-1] / measured["n-harpg"][-1], ">=", 1)
+
+
+def _draw_rates(measured: Measured, axis: Any) -> None:
+    for color, (name, values) in zip(COLORS, measured.items(), strict=False):
+        axis.loglog(_STEPS, values, "o-", color=color, label=f"{name}, slope {exponent(_STEPS, values):.2f}")
+    axis.set(xlabel="steps", ylabel="mean value above the minimum")
+    axis.legend()
+
+
+RATES = Claim(
+    name="rates",
+    statement="With noisy gradients and Hessian products of the gradient-dominated function Σ x² + 3 sin² x in ten "
+    "dimensions, the error of N-HARPG falls faster than that of N-PG-IGT, and that faster than normalized momentum's.",
+    refuted_by="another order after 64,000 steps, a factor below 5 between momentum and N-PG-IGT, or other slopes.",
+    kind="rate",
+    source="the convergence theorems: the direction's error falls like t^−1/2, t^−2/5 and t^−1/3, and near this "
+    "minimum the value like its square",
+    tolerance="Slopes within 0.15 of a prototype's −1.08, −0.84 and −0.68 (in theory −1, −0.8 and −0.67); the "
+    "prototype's factor was 19.",
+    seeds=_SEEDS,
+    build=_oracles,
+    measure=_rates,
+    method={"ahead": "n-pg-igt"},
+    control={"ahead": "momentum"},
+    differs="momentum without the look-ahead in the place of N-PG-IGT",
+    judge=_are_ordered,
+    draw=_draw_rates,
+)
+
+
+# ---- the point mass -----------------------------------------------------------------------------
+
+
+class _Gains(eqx.Module):
+    """A Gaussian policy with a linear mean and a fixed deviation."""
+
+    gains: Array
+
+    def __call__(self, observation: Array) -> tuple[Array, float]:
+        return self.gains @ observation, 0.4
+
+
+@functools.cache
+def _returns(method: str, seeds: int, episodes: int, baseline: bool) -> dict[str, Any]:
+    """The discounted return of each seed, at the best of four step sizes."""
+    rule, problem = METHODS[method], PolicyProblem(point_mass(), 0.95, evaluations=256)
+    sizes = (0.25, 0.5, 1.5, 5.0) if rule.normalizes else (0.001, 0.003, 0.01, 0.03)
+    steps = episodes // 2 if rule.uses_hessian else episodes
+    solvers = [policy_gradient(size, method, "paper", baseline=baseline) for size in sizes]
+    runs = sweep(problem, _Gains(jnp.zeros(2)), solvers, range(seeds), steps=steps, every=steps, progress=False)
+    returns = -np.asarray(runs.value)
+    best = int(np.argmax(returns.mean(axis=1)))
+    return {"step size": sizes[best], "returns": returns[best].tolist()}
+
+
+def _mass(scale: Scale, seeds: int) -> Built:
+    problem = PolicyProblem(point_mass(), 0.95, evaluations=256)
+    seen = np.asarray(eqx.filter_jit(problem.evaluation)(_Gains(jnp.zeros(2))).observations).reshape(-1, 2)
+    least = float(np.linalg.eigvalsh(seen.T @ seen / len(seen))[0]) / 0.4**2
+    return {"seeds": seeds}, [Check("least eigenvalue of the Fisher matrix at the start", least, ">=", 0.01)]
+
+
+def _compare(track: Track, seeds: int, methods: tuple[str, ...], episodes: int = 1000) -> Measured:
+    """The first of the methods plays `episodes` episodes, and the others 1,000."""
+    return {
+        name: _returns(name.split()[0], seeds, 1000 if i else episodes, name.endswith("baseline"))
+        for i, name in enumerate(track(methods, "methods"))
+    }
+
+
+def _lead(measured: Measured, of: Any) -> float:
+    first, second, *_ = (of(found["returns"]) for found in measured.values())
+    return float(first - second)
+
+
+def _draw_returns(measured: Measured, axis: Any) -> None:
+    for i, found in enumerate(measured.values()):
+        axis.plot(found["returns"], np.full(len(found["returns"]), i), "o", color=COLORS[i], alpha=0.6)
+    axis.set(yticks=range(len(measured)), yticklabels=list(measured), xlabel="discounted return of each seed")
+
+
+POINT_MASS = Claim(
+    name="point-mass",
+    statement="After 1,000 episodes of the point mass, without a baseline and at the best of four step sizes, N-PG-IGT "
+    "earns as much as the plain policy gradient on average, and clearly more in its worst run.",
+    refuted_by="a lower mean, or a worst run that is less than 1 above the plain method's worst.",
+    kind="comparison",
+    source="the paper's experiments, on a smaller task",
+    tolerance="0 and 1; a prototype had means of 14.2 and 13.6, and worst runs of 13.8 and 10.8.",
+    seeds=_SEEDS,
+    build=_mass,
+    measure=_compare,
+    method={"methods": ("n-pg-igt", "plain")},
+    control={"episodes": 10},
+    differs="N-PG-IGT stops after 10 episodes",
+    judge=lambda measured: [
+        Check("mean return, above the plain method's", _lead(measured, np.mean), ">=", 0),
+        Check("worst return, above the plain method's", _lead(measured, np.min), ">=", 1),
+    ],
+    draw=_draw_returns,
+    precision=32,
+)
+
+HESSIAN = Claim(
+    name="hessian-aided",
+    statement="N-HARPG, which has the better rate, earns at least as much as N-PG-IGT after 1,000 episodes of the "
+    "point mass.",
+    refuted_by="a lower mean return at the best of four step sizes.",
+    kind="comparison",
+    source="the sample complexities Õ(ε^−2) and Õ(ε^−2.5), which promise this for large budgets only",
+    tolerance="None: the means are compared. A prototype had 12.7 against 14.2.",
+    seeds=_SEEDS,
+    build=_mass,
+    measure=_compare,
+    method={"methods": ("n-harpg", "n-pg-igt", "harpg", "n-harpg with baseline")},
+    control={"episodes": 10},
+    differs="N-HARPG stops after 10 episodes",
+    judge=lambda measured: [Check("mean return, above that of N-PG-IGT", _lead(measured, np.mean), ">=", 0)],
+    draw=_draw_returns,
+    precision=32,
+)
+
+CLAIMS = (RATES, POINT_MASS, HESSIAN)

@@ -1,0 +1,73 @@
+"""The networks that policies and critics are made of."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import math
+from typing import Any
+
+import equinox as eqx
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jaxtyping import Array, Float
+
+from ..core.errors import InputError, check_count
+from ..core.setup import check_key
+from .environment import as_environment
+
+__all__ = ["Network", "Policy", "network"]
+
+
+class Network(eqx.Module):
+    """Dense layers with tanh between them, applied along the last axis."""
+
+    layers: list[tuple[Array, Array]]
+
+    def __call__(self, x: Float[Array, "... inputs"]) -> Float[Array, "... outputs"]:
+        for i, (weights, bias) in enumerate(self.layers):
+            x = (jnp.tanh(x) if i else x) @ weights + bias
+        return x
+
+
+@functools.partial(jax.jit, static_argnames=("sizes", "dtype"))
+def network(key: Array, sizes: tuple[int, ...], gain: float = 0.01, dtype: Any = float) -> Network:
+    """A random network whose last layer is scaled by `gain`: with a small one, a policy first tries every action."""
+    shapes = list(itertools.pairwise(sizes))
+    ends = np.cumsum([a * b for a, b in shapes])
+    drawn = jnp.split(jax.random.normal(key, (int(ends[-1]),), dtype), ends[:-1].tolist())
+    drawn[-1] *= gain
+    return Network([(w.reshape(a, b) / a**0.5, jnp.zeros(b, dtype)) for w, (a, b) in zip(drawn, shapes, strict=True)])
+
+
+class Policy(eqx.Module):
+    """A policy for one agent, ready to be trained.
+
+    Called with an observation it returns the logits `(actions,)` of discrete actions, or the mean and the standard
+    deviation of Gaussian ones, both in the shape of an action. Any model that does so can take its place.
+
+    **Arguments:** `environment`, as for `as_environment`; `hidden`, the widths of the hidden layers (without any the
+    policy is linear); `key`, a key or a seed.
+
+    **Raises:** `InputError` for widths that are not a tuple of whole numbers above 0.
+    """
+
+    body: Network
+    log_deviation: Array | None
+
+    def __init__(self, environment: Any, hidden: tuple[int, ...] = (), *, key: Array | int = 0):
+        environment = as_environment(environment)
+        if not isinstance(hidden, tuple):
+            raise InputError("hidden", repr(hidden), "a tuple of widths, such as (32, 32)")
+        for width in hidden:
+            check_count("hidden", width, 1)
+        sizes = (math.prod(environment.observation_shape), *map(int, hidden), int(np.prod(environment.actions)))
+        self.body = network(check_key(key, "a new policy"), sizes)
+        self.log_deviation = None if environment.is_discrete else jnp.full(environment.actions, math.log(0.5), float)
+
+    def __call__(self, observation: Array) -> Any:
+        out = self.body(jnp.ravel(observation))
+        if self.log_deviation is None:
+            return out
+        return out.reshape(self.log_deviation.shape), jnp.exp(self.log_deviation)
