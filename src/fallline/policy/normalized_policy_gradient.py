@@ -26,8 +26,8 @@ for Fisher-non-degenerate Policies*, ICML 2023, the algorithms N-PG-IGT and (N)-
 tested; the exponents p of HARPG and of the plain method are not checked against the paper's text.
 
 Guarantee: for a policy with smooth scores and a Fisher matrix that is bounded below, the return comes within ε of the
-best, up to the error of the class of policies, after Õ(ε^−2.5) episodes of N-PG-IGT and Õ(ε^−2) of (N)-HARPG; normalized
-momentum takes Õ(ε^−3). Gaussian policies can meet these assumptions. Softmax policies do not.
+best, up to the error of the class of policies, after Õ(ε^−2.5) episodes of N-PG-IGT and Õ(ε^−2) of (N)-HARPG;
+normalized momentum takes Õ(ε^−3). Gaussian policies can meet these assumptions. Softmax policies do not.
 
 Departures: the default `schedule="slow"` has p = 1/4 and keeps η_t at 0.1 or above, because the paper's steps add up to
 little within some thousand episodes. It has no guarantee; `"paper"` is the table's. The baseline b, on by default, is
@@ -181,7 +181,8 @@ class PolicyGradient(EpisodeSolver):
     def init(self, problem: Any, x: PyTree, *, key: Array | None) -> PolicyGradientState:
         size = 4 + 2 * _observed(problem)
         moments = jnp.zeros((size, size + 1), trees.real_dtype(x)) if self.baseline else None
-        return PolicyGradientState(**self.begun(x), tracked=tracked_gradient(self.step_size).init(x), moments=moments)
+        tracked: Any = tracked_gradient(self.step_size).init(x)
+        return PolicyGradientState(**self.begun(x), tracked=tracked, moments=moments)
 
     def step(self, problem: Any, state: PolicyGradientState, *, key: Any) -> PolicyGradientState:
         update: Any = tracked_gradient(self.step_size, self.method, self.schedule)

@@ -88,7 +88,7 @@ class EpisodeProblem(Problem):
     evaluations: int = eqx.field(static=True)
     rebuild: Callable[[PyTree], Any] | None
 
-    def __init__(self, environment: Any, discount: float = 0.99, *, evaluations: int = 32):
+    def __init__(self, environment: Any, discount: float, evaluations: int):
         check_fraction("discount", discount)
         check_count("evaluations", evaluations, 1)
         self.environment, self.discount = as_environment(environment), 1.0 * discount
@@ -114,9 +114,9 @@ class EpisodeProblem(Problem):
         """`count` episodes of the policy `x`."""
         raise NotImplementedError
 
-    def evaluation(self, x: PyTree, **options: Any) -> Episodes:
+    def evaluation(self, x: PyTree) -> Episodes:
         """The episodes by which `x` is judged. Their random numbers are the same for every policy."""
-        return self.episodes(x, jax.random.key(_EVALUATION), self.evaluations, **options)
+        return self.episodes(x, jax.random.key(_EVALUATION), self.evaluations)
 
     def discounts(self, dtype: Any) -> Float[Array, "horizon 1"]:
         """The weight of each step's reward."""
@@ -153,7 +153,8 @@ class PolicyProblem(EpisodeProblem):
 
     oracles: ClassVar[frozenset[str]] = frozenset({"value", "episodes"})
 
-    def __check_init__(self) -> None:
+    def __init__(self, environment: Any, discount: float = 0.99, *, evaluations: int = 32):
+        super().__init__(environment, discount, evaluations)
         if agents := self.environment.agents:
             raise InputError("environment", f"a team of {agents}", "one agent; see bayesian_network_actor_critic")
 

@@ -97,6 +97,8 @@ RATES = Claim(
     differs="momentum without the look-ahead in the place of N-PG-IGT",
     judge=_are_ordered,
     draw=_draw_rates,
+    finding="The order holds: the slopes are −0.90, −0.83 and −0.66, and momentum ends 22 times higher than N-PG-IGT. "
+    "But the slope of N-HARPG is 0.18 from the prototype's, where 0.15 was allowed; it is 0.10 from the theory's −1.",
 )
 
 
@@ -114,9 +116,9 @@ class _Gains(eqx.Module):
 
 @functools.cache
 def _returns(method: str, seeds: int, episodes: int, baseline: bool) -> dict[str, Any]:
-    """The discounted return of each seed, at the best of four step sizes."""
+    """The discounted return of each seed, at the best of five step sizes."""
     rule, problem = METHODS[method], PolicyProblem(point_mass(), 0.95, evaluations=256)
-    sizes = (0.25, 0.5, 1.5, 5.0) if rule.normalizes else (0.001, 0.003, 0.01, 0.03)
+    sizes = (0.1, 0.25, 0.5, 1.5, 5.0) if rule.normalizes else (0.001, 0.003, 0.01, 0.03, 0.1)
     steps = episodes // 2 if rule.uses_hessian else episodes
     solvers = [policy_gradient(size, method, "paper", baseline=baseline) for size in sizes]
     runs = sweep(problem, _Gains(jnp.zeros(2)), solvers, range(seeds), steps=steps, every=steps, progress=False)
@@ -151,14 +153,20 @@ def _draw_returns(measured: Measured, axis: Any) -> None:
     axis.set(yticks=range(len(measured)), yticklabels=list(measured), xlabel="discounted return of each seed")
 
 
+_CHANGED = (
+    "The experiment was changed after a first look, at which the plain method had 12.9, N-PG-IGT 12.7 and N-HARPG "
+    "10.1: the mass now reacts without delay, as the prototype's did, and each grid of step sizes was extended by one "
+    "where a best size lay at its end."
+)
+
 POINT_MASS = Claim(
     name="point-mass",
-    statement="After 1,000 episodes of the point mass, without a baseline and at the best of four step sizes, N-PG-IGT "
+    statement="After 1,000 episodes of the point mass, without a baseline and at the best of five step sizes, N-PG-IGT "
     "earns as much as the plain policy gradient on average, and clearly more in its worst run.",
     refuted_by="a lower mean, or a worst run that is less than 1 above the plain method's worst.",
     kind="comparison",
     source="the paper's experiments, on a smaller task",
-    tolerance="0 and 1; a prototype had means of 14.2 and 13.6, and worst runs of 13.8 and 10.8.",
+    tolerance="0 and 1; a prototype had means of 14.2 and 13.6, and worst runs of 13.8 and 10.8. " + _CHANGED,
     seeds=_SEEDS,
     build=_mass,
     measure=_compare,
@@ -177,10 +185,10 @@ HESSIAN = Claim(
     name="hessian-aided",
     statement="N-HARPG, which has the better rate, earns at least as much as N-PG-IGT after 1,000 episodes of the "
     "point mass.",
-    refuted_by="a lower mean return at the best of four step sizes.",
+    refuted_by="a lower mean return at the best of five step sizes.",
     kind="comparison",
     source="the sample complexities Õ(ε^−2) and Õ(ε^−2.5), which promise this for large budgets only",
-    tolerance="None: the means are compared. A prototype had 12.7 against 14.2.",
+    tolerance="None: the means are compared. A prototype had 12.7 against 14.2. " + _CHANGED,
     seeds=_SEEDS,
     build=_mass,
     measure=_compare,
