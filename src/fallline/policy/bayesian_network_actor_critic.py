@@ -27,8 +27,9 @@ which need not be the best joint policy. There is none for PPO or for a learnt g
 Departures: each graph is stored with the actions taken on it, and PPO's ratios use that graph; the authors' code draws
 another at the update. The networks have no memory, and an agent adds up its parents' messages. Episodes are played to
 their end, where the value is 0, and the critic sees all observations and the time. Minibatches are drawn with
-replacement. The temperature of the graph's sampler is 1. The penalty moves the logits of all edges alike: with its exact
-gradient, edges that had become almost sure stayed open.
+replacement. The temperature of the graph's sampler is 1. In the place of |density − ρ_t| stands the cross-entropy of
+the edges with "closed" while the graph is too dense, and with "open" while it is too sparse. Each edge is pushed the
+same way as in the paper, but the push does not vanish for one that has become almost sure, which otherwise stays open.
 
 Use it where agents must agree on one of several good joint actions. Try `graph="empty"` too: it is cheaper, and a graph
 does not always gain. A learnt graph depends on the observations of all agents, so they need each other's at run time,
@@ -126,7 +127,7 @@ class TeamPPO(EpisodeSolver):
     def loss(self, both: Any, played: Episodes, seen: Array, gains: Array, targets: Array, steps: Array) -> Array:
         """The loss of policy and critic on a minibatch of steps."""
         policy, critic = both
-        laws, densities = jax.vmap(policy.replay)(played.observations, played.actions, played.notes)
+        laws, edges = jax.vmap(policy.replay)(played.observations, played.actions, played.notes)
         logs = jnp.take_along_axis(laws, played.actions[..., None], axis=-1)[..., 0]
         ratios, gains = jnp.exp(logs - played.notes.log_probabilities), gains[:, None]
         clipped = jnp.minimum(ratios * gains, jnp.clip(ratios, 1 - _CLIP, 1 + _CLIP) * gains)
@@ -135,7 +136,8 @@ class TeamPPO(EpisodeSolver):
         if self.anneal is None:
             return loss
         wanted = jnp.maximum(1 - _STAGES * steps // self.anneal / _STAGES, 0)
-        return loss + self.sparsity * jnp.abs(jnp.mean(densities) - wanted)
+        is_too_sparse = jnp.mean(jax.nn.sigmoid(edges)) < wanted
+        return loss + self.sparsity * jnp.mean(jax.nn.softplus(jnp.where(is_too_sparse, -edges, edges)))
 
 
 def advantages(rewards: Array, values: Array, discount: Any, decay: float) -> Float[Array, "horizon episodes"]:

@@ -21,7 +21,7 @@ from ..core.inputs import as_floats
 from ..parts.gumbel_sinkhorn import best_permutation, soft_permutation, straight_through
 from .networks import Network
 
-__all__ = ["NAMES", "Drawn", "FixedGraph", "LearntGraph"]
+__all__ = ["NAMES", "Drawn", "FixedGraph", "LearntGraph", "density"]
 
 NAMES = ("empty", "line", "complete")
 
@@ -68,9 +68,8 @@ class FixedGraph(eqx.Module):
     def draw(self, observations: Array, noise: Array) -> Drawn:
         return Drawn(jnp.array(self.order, jnp.int32), jnp.array(self.edges), noise)
 
-    def replay(self, observations: Array, drawn: Drawn) -> tuple[Array, Array]:
-        adjacency = drawn.edges.astype(observations.dtype)
-        return adjacency, density(adjacency)
+    def replay(self, observations: Array, drawn: Drawn) -> tuple[Array, None]:
+        return drawn.edges.astype(observations.dtype), None
 
 
 class LearntGraph(eqx.Module):
@@ -90,14 +89,12 @@ class LearntGraph(eqx.Module):
         return Drawn(best_permutation(turns), edges > 0, noise)
 
     def replay(self, observations: Float[Array, "agents features"], drawn: Drawn) -> tuple[Array, Array]:
-        """The G that was acted on, with straight-through derivatives; and the expected density in its order."""
+        """The G that was acted on, with straight-through derivatives; and the logits of the edges in its order."""
         turns, edges, logits = self._scores(observations, drawn.noise)
         hard = jax.nn.one_hot(drawn.order, len(turns), dtype=turns.dtype)
         P, M = straight_through(hard, soft_permutation(turns)), jnp.triu(jnp.ones_like(turns), 1)
         U = straight_through(drawn.edges, jax.nn.sigmoid(edges)) * (M + M.T)
-        # The sigmoid's largest slope stands for its own, or a penalty could not close an edge that is almost sure.
-        chances = straight_through(jax.lax.stop_gradient(jax.nn.sigmoid(logits)), logits / 4)
-        return U * (P.T @ M @ P), density(chances * (hard.T @ M @ hard))
+        return U * (P.T @ M @ P), (hard @ logits @ hard.T)[np.triu_indices(len(M), 1)]
 
 
 def density(adjacency: Array) -> Array:

@@ -70,7 +70,7 @@ class MarkovGame(Problem):
         return tuple((states, *np.where(row, actions, 1).tolist()) for row in seen)
 
     def start(self, key: Array | int) -> tuple[Array, ...]:
-        """Standard normal logits."""
+        """Standard normal logits. For `sweep`, which takes a method for a model, write `lambda k: game.start(k)`."""
         like = tuple(jax.ShapeDtypeStruct(shape, self.rewards.dtype) for shape in self.shapes)
         drawn = jax.random.normal(check_key(key, "a start"), (sum(a.size for a in like),), self.rewards.dtype)
         return trees.unflatten(np.asarray(drawn), like)

@@ -98,11 +98,11 @@ class TeamPolicy(eqx.Module):
         turns = jnp.argsort(drawn.order)
         return actions[turns], Notes(drawn, mask, logs[turns])
 
-    def replay(self, observations: Array, actions: Array, notes: Notes) -> tuple[Float[Array, "agents actions"], Array]:
-        """log π_i of every action, given the stored graph and what the parents did; and the expected density."""
-        adjacency, expected = self.graph.replay(observations, notes.graph)
+    def replay(self, observations: Array, actions: Array, notes: Notes) -> tuple[Float[Array, "agents actions"], Any]:
+        """log π_i of every action, given the stored graph and what the parents did; and the logits of its edges."""
+        adjacency, logits = self.graph.replay(observations, notes.graph)
         messages = self._message(jnp.arange(len(actions)), observations, actions)
-        return self._law(self._own(observations) + adjacency.T @ messages, notes.allowed), expected
+        return self._law(self._own(observations) + adjacency.T @ messages, notes.allowed), logits
 
     def _own(self, observations: Array) -> Array:
         return self.own(jnp.hstack([observations, jnp.eye(len(observations), dtype=bool)]))

@@ -41,7 +41,8 @@ def _step_size(agents: int) -> float:
 def _ascent(agents: int, graph: str, seeds: int, steps: int) -> dict[str, Any]:
     """The mean return along the runs and the Nash gaps at their ends, as shares of the best return."""
     game, solver = coordination_game(agents, graph), optimizer(optax.sgd, learning_rate=_step_size(agents))
-    runs = sweep(game, game.start, solver, range(seeds), steps=steps, every=steps // 50, stop=None, progress=False)
+    options: dict[str, Any] = {"steps": steps, "every": steps // 50, "stop": None, "progress": False}
+    runs = sweep(game, lambda key: game.start(key), solver, range(seeds), **options)
     best, ends = game.best_return(), jax.device_get(runs.x)
     return {
         "steps": runs.history["step"].tolist(),
@@ -209,7 +210,7 @@ LEARNT = Claim(
     kind="bound",
     source="the practical method with annealing",
     tolerance="The best policy earns 1.25 + 19 × 2.45 = 47.8 and the worse equilibrium 32.6; 43 is 90% of the first. A "
-    "trial with another seed ended at 48.3 without edges.",
+    "trial with another seed and the paper's form of the penalty ended at 48.3 without edges.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 20},
     build=lambda scale, seeds: ({"seeds": seeds}, _games(scale, seeds)[1]),
     measure=_trained,
