@@ -35,7 +35,7 @@ not in the paper: a regression of Ψ on observation and time, fitted to earlier 
 unbiased. For observations of more than 64 numbers it uses the time alone.
 
 Use it where the simulator is written in JAX and cheap: the length of a step does not depend on the units of the reward.
-Where steps of the environment are dear, PPO needs fewer. Prefer N-PG-IGT to N-HARPG, whose Hessian term is noisy.
+It learns from each episode only once, which wastes a slow simulator. Prefer N-PG-IGT: the Hessian term is noisy.
 """
 
 from __future__ import annotations

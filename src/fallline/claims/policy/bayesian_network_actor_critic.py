@@ -95,6 +95,8 @@ EQUILIBRIA = Claim(
     judge=_gains_at_equilibria,
     draw=_draw,
     panels=2,
+    finding="The runs reach equilibria, and three agents gain 10.8%. Two gain only 1.6% on these 20 seeds, which are "
+    "too few: a later run of 200 seeds gained 6.5% (0.993 of the best return against 0.929).",
 )
 
 EARLY = Claim(
@@ -113,6 +115,7 @@ EARLY = Claim(
     differs="no edges",
     judge=_gains,
     draw=_draw,
+    finding="The complete graph starts more slowly: it has 0.66 of the best return where independent agents have 0.74.",
 )
 
 
@@ -182,6 +185,8 @@ ANNEALED = Claim(
     judge=_gains,
     draw=_draw,
     panels=2,
+    finding="Two agents gain nothing (0.929 of the best return against 0.930), and three gain 2.0%. A later run of "
+    "200 seeds gained 1.9% with either team: most of what the graph gains goes with it.",
 )
 
 

@@ -179,6 +179,8 @@ POINT_MASS = Claim(
     ],
     draw=_draw_returns,
     precision=32,
+    finding="N-PG-IGT earns 14.2, as in the prototype, and 13.5 at worst. But the plain method, with steps that "
+    "shrink like t^−2/3, earns 14.5, and 13.9 at worst.",
 )
 
 HESSIAN = Claim(
@@ -198,6 +200,8 @@ HESSIAN = Claim(
     judge=lambda measured: [Check("mean return, above that of N-PG-IGT", _lead(measured, np.mean), ">=", 0)],
     draw=_draw_returns,
     precision=32,
+    finding="N-HARPG earns 12.3, at the smallest step size tried, and HARPG 12.8, against 14.2: the Hessian term is "
+    "too noisy. A baseline lifts N-HARPG to 14.9; in a separate run it lifted N-PG-IGT to 15.1.",
 )
 
 CLAIMS = (RATES, POINT_MASS, HESSIAN)
