@@ -16,7 +16,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.scipy.stats import norm
-from timing import Peer, interleaved, report
+from timing import Peer, interleaved, profile, report
 
 STEPS, SAMPLES, RATE = 5000, 64, 1e-3
 START = np.array([0, 0, 1, 1], np.float32)
@@ -31,6 +31,15 @@ def bound(phi, key, samples=SAMPLES):
 
 def sample_by_sample(phi, key):
     return jax.vmap(lambda key: bound(phi, key, 1))(jax.random.split(key, SAMPLES)).mean()
+
+
+def noise_alone(phi, key):
+    """The draws of `fit`, with a key for each sample and site, in place of a gradient."""
+
+    def one(key):
+        return sum(jax.random.normal(jax.random.fold_in(key, site)) for site in (1, 2))
+
+    return jax.vmap(one)(jax.random.split(key, SAMPLES)).mean()
 
 
 def ascent(gradient):
@@ -95,8 +104,13 @@ def noisy_cone() -> None:
     least = {name: min(times[name] for times in later) for name in runs}
     report("noisy cone, seconds of the first call", first)
     report("later calls", least | {"fit / by hand": least["fit"] / least["by hand"]}, "at most 2")
-    tracing = {"seconds": lambda: fit(cone, blob, samples=SAMPLES, solver=solver, steps=1)}
-    report("fit with one step, which is nearly all tracing", interleaved(tracing, 6, 0, min, time.process_time))
+    noise = ascent(noise_alone)
+    parts = {
+        "one step, which is nearly all tracing": lambda: fit(cone, blob, samples=SAMPLES, solver=solver, steps=1),
+        "its keys and normal numbers alone": lambda: noise().block_until_ready(),
+    }
+    report("parts of fit, seconds", interleaved(parts, 6, 0, min, time.process_time))
+    profile("fit", lambda: fit(cone, blob, samples=SAMPLES, solver=solver, steps=200))
 
 
 def growth() -> None:

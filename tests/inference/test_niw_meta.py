@@ -46,7 +46,7 @@ def test_exact_curvature_gives_the_mixed_model_in_any_units(sleep, dropped, x32)
     peer = model.fit(reml=False, gtol=1e-7)
     for units in (np.array([1e6, 1e-6]), 1.0):
         tasks = people(table, peer.scale**0.5, units)
-        prior = niw_meta(losses, np.zeros(2), tasks, curvature="exact")
+        prior = niw_meta(losses, np.zeros(2), tasks)
         assert prior.run.status.converged
         np.testing.assert_allclose(prior.x / units, peer.fe_params, rtol=1e-3)
         np.testing.assert_allclose(prior.spread / units, np.sqrt([peer.cov_re.iloc[0, 0], peer.vcomp[0]]), rtol=1e-3)
@@ -119,12 +119,15 @@ def test_sgld_learns_the_law_of_a_stream_of_tasks_and_warns_if_it_diverges(x32):
 @pytest.mark.parametrize("form", ["diagonal", "full"])
 def test_a_new_task_gets_the_best_gaussian_of_its_form(form, x32):
     model = eqx.nn.Linear(2, 1, use_bias=False, key=jax.random.key(0))
-    prior = niw_meta(lambda m, task: losses(m.weight[0], task), model, [(X, Y)] * 2, form=form, spread=1.0, steps=0)
+    prior = niw_meta(
+        lambda m, task: losses(m.weight[0], task), model, [(X, Y)] * 2, curvature="sgld", form=form, spread=1.0, steps=0
+    )
     found, precision = prior.adapt((X, Y), steps=10_000), X.T @ X + np.eye(2)
     variances = np.diag(np.linalg.inv(precision)) if form == "full" else 1 / np.diag(precision)
     np.testing.assert_allclose(found.x.weight[0], np.linalg.solve(precision, X.T @ Y + model.weight[0]), atol=0.1)
     np.testing.assert_allclose(found.spread.weight[0], variances**0.5, rtol=0.15)
-    assert "weight[0,1]: " in str(found)
+    assert "weight[0,1]: " in str(found) and "too small if" in str(prior)
+    assert "still moving" not in str(found) and "still moving" in str(prior.adapt((X, 1e4 * Y), steps=10_000))
 
 
 @pytest.mark.parametrize(

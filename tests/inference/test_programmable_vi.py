@@ -201,12 +201,33 @@ def test_fit_finds_the_conjugate_posterior_resumes_and_compiles_once(tmp_path):
     assert np.isfinite(list(lost.params.values())).all()
 
 
+def test_the_printed_fit_says_when_large_units_keep_it_from_arriving():
+    assert "still moving" not in str(fit(level, level_guide, Y))
+    assert "still moving: that quarter made 25%" in str(fit(level, level_guide, 1e6 * Y))
+
+
+def test_rows_that_depend_on_each_other_are_refused_where_they_would_be_treated_apart():
+    def guide(law):
+        with plate("rows", 3):
+            return sample("z", law(0.5))
+
+    def model(law):
+        neighbors = jnp.roll(guide(law), 1)
+        with plate("rows", 3):
+            sample("y", dist.Normal(param("weight", 0.0) * neighbors), obs=Y)
+
+    found = fit(model, guide, dist.Normal, steps=0)
+    for call in (lambda: fit(model, guide, dist.Bernoulli), lambda: found.sample(particles=2)):
+        with pytest.raises(InputError, match="'y', which depends on other rows"):
+            call()
+
+
 def test_an_automatic_guide_with_parameters_for_each_row_of_a_minibatch():
     def model(y):
         with plate("rows", 3, 2) as i:
             sample("y", dist.Normal(sample("z", dist.Normal())), obs=y[i])
 
-    np.testing.assert_allclose(np.mean(fit(model, AutoNormal(model), Y).sample()["z"], 0), Y / 2, atol=0.2)
+    np.testing.assert_allclose(np.mean(fit(model, AutoNormal(model), Y).sample(particles=2)["z"], 0), Y / 2, atol=0.2)
 
 
 def with_site(name, law):

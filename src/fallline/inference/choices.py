@@ -152,6 +152,7 @@ class Run:
         self.drawn: set[str] = set()
         self.minibatches: dict[str, Array] = {}
         self.scales: dict[str, float] = {}  # of each plate with a minibatch: all rows over those drawn
+        self.weighed: set[str | None] = set()  # the plates whose rows have importance weights of their own
         self.costs: list[Array] = []
         self.values: dict[str, Any] = {}
         self.particle: tuple[Array, ...] = ()

@@ -7,8 +7,11 @@ from typing import Any, ClassVar
 
 import equinox as eqx
 import jax
+import jax.numpy as jnp
+import numpy as np
 from jaxtyping import Array, Float, PyTree
 
+from ..core import trees
 from ..core.calls import Calls
 from ..core.errors import check_choice, is_traced, warn
 from ..core.loop import minimize
@@ -39,14 +42,18 @@ class Traced(eqx.Module):
 
 
 class ExpectedLoss(Problem):
-    """The mean of `estimate(x, key)` over keys. Its `value` is the estimate for one fixed key."""
+    """The mean of `estimate(x, key)` over keys.
+
+    It measures `value`, the estimate for one fixed key, and the `distance` of `x` from `start`.
+    """
 
     oracles: ClassVar[frozenset[str]] = frozenset({"value", "gradient", "minibatch"})
-    measures: ClassVar[tuple[str, ...]] = ("value",)
+    measures: ClassVar[tuple[str, ...]] = ("value", "distance")
     measuring: ClassVar[Calls] = Calls(value=1)
 
     estimate: Callable[[PyTree, Array], Array]
     key: Array
+    start: PyTree
 
     @property
     def random(self) -> bool:
@@ -56,7 +63,7 @@ class ExpectedLoss(Problem):
         return self.estimate(x, self.key)
 
     def measure(self, x: PyTree) -> dict[str, Array]:
-        return {"value": self.value(x)}
+        return {"value": self.value(x), "distance": trees.norm(jax.tree.map(jnp.subtract, x, self.start))}
 
     def minibatch(self, x: PyTree, key: Array) -> tuple[Float[Array, ""], PyTree]:
         return jax.value_and_grad(lambda x: self.estimate(x, key))(x)
@@ -76,3 +83,19 @@ def descend(problem: Problem, x: PyTree, solver: Solver, steps: int, key: Array,
         advice = run.status.advice if run.steps else "the objective is not finite at the start"
         warn(f"training {run.status}: {advice}")
     return run
+
+
+def last_quarter(run: Solution) -> list[str]:
+    """Lines that say whether a run on an `ExpectedLoss` has come to rest; none if it has too few records.
+
+    Noise hides a slow gain in the objective, but it seldom moves the parameters outwards at every record.
+    """
+    value, distance = (np.asarray(run.history.get(name, [])) for name in ExpectedLoss.measures)
+    if (count := min(len(value), len(distance)) // 4 + 1) < 2:
+        return []
+    value, distance = value[-count:], distance[-count:]
+    lines = [f"in the last quarter of the steps the objective varied by {np.ptp(value):.2g}"]
+    if np.all(np.diff(distance) > 0) and distance[-1] > 1.01 * distance[0]:
+        share = 1 - distance[0] / distance[-1]
+        lines.append(f"still moving: that quarter made {share:.0%} of the way; raise `steps`, or use units near 1")
+    return lines

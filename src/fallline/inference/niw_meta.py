@@ -29,7 +29,8 @@ collapses for many parameters. Exact curvature, the full form of V, and iteratin
 (EM) are additions.
 
 Use it for many related tasks with a few rows each. The diagonal form ignores that a task's parameters can stand in for
-each other, and then overstates the spread between tasks: with few parameters take `curvature="exact"`.
+each other, and then overstates the spread between tasks. SGLD understates it, by any factor, where its few steps do
+not reach a task's own parameters. So for few parameters the default is exact curvature in the full form.
 """
 
 from __future__ import annotations
@@ -55,12 +56,13 @@ from ..core.setup import check_key
 from ..core.solution import Solution
 from ..core.solver import Solver, State
 from ..core.status import Ending
-from .expected_loss import ExpectedLoss, Traced, check_options, descend
+from .expected_loss import ExpectedLoss, Traced, check_options, descend, last_quarter
 from .local_posterior import Gaussian, Langevin, Loss, Quadratic, langevin, laplace
 
 __all__ = ["LearntPrior", "TaskPosterior", "niw_meta"]
 
 _MOST_DENSE = 2000  # parameters, where each task has a matrix
+_FEW = 30  # parameters, up to which the curvature is exact by default
 _TOLERANCE = 1e-4
 
 # ---- learning the prior ----------------------------------------------------------------------------
@@ -235,6 +237,7 @@ class _Belief:
     def __repr__(self) -> str:
         means, spreads = np.asarray(self.gaussian.mean), np.sqrt(self.gaussian.variance)
         lines = [] if self.run is None else [f"{self.run.status}; objective of a task {float(self.run.value):.6g}"]
+        lines += [] if self.run is None else last_quarter(self.run)
         if len(means) > 12:
             return "\n".join([*lines, f"{len(means)} parameters, with a median spread of {np.median(spreads):.3g}"])
         rows = zip(trees.coordinate_names(inputs.split(self.x)[0]), means, spreads, strict=True)
@@ -260,11 +263,16 @@ class LearntPrior(_Belief):
     _is_exact: bool
     _is_full: bool
 
+    def __repr__(self) -> str:
+        doubt = "\nthe spread is too small if tasks differ by more than SGLD's steps reach: test it on new tasks"
+        return super().__repr__() + ("" if self._is_exact else doubt)
+
     def adapt(self, task: PyTree, *, steps: int = 200, key: Any = 0) -> TaskPosterior:
         """The posterior of a new task with any number of rows. It can be used inside `jit` and `vmap`.
 
         With exact curvature it is the closed form. Otherwise so many `steps` of Adam, with a falling step size, fit a
-        Gaussian to it from the prior; a fit that diverges warns.
+        Gaussian to it from the prior. They reach about `steps / 20` spreads of the prior, and the printed result says
+        if it was still moving. A fit that diverges warns.
 
         **Raises:** `InputError` for rows that are not finite or do not fit the loss; outside `jit` and `vmap`,
         `RunError` if Newton's method finds no mode.
@@ -279,9 +287,8 @@ class LearntPrior(_Belief):
             return TaskPosterior(posterior, None, self._shaped)
         zero = jnp.zeros_like(self.gaussian.mean)
         start = {"mean": zero, "root": jnp.diag(zero) if self._is_full else zero}
-        run = descend(
-            ExpectedLoss(objective, key), start, optimizer(_falling_adam, steps=steps), steps, key, every=steps
-        )
+        solver = optimizer(_falling_adam, steps=steps)
+        run = descend(ExpectedLoss(objective, key, start), start, solver, steps, key, every=max(steps // 20, 1))
         return TaskPosterior(objective.posterior(run.x), run, self._shaped)
 
 
@@ -293,7 +300,7 @@ def niw_meta(
     x0: PyTree,
     tasks: Sequence[PyTree] | Callable[[Array], PyTree],
     *,
-    curvature: Langevin | str = "sgld",
+    curvature: Langevin | str | None = None,
     form: str | None = None,
     spread: float = 0.1,
     batch_size: int = 16,
@@ -311,7 +318,8 @@ def niw_meta(
     - `tasks`: a list with a pytree of arrays for each task, such as `(X, y)`, of any lengths. Or a function that draws
       a task from a key of `jax.random`.
     - `curvature`: `"sgld"`, or `langevin(…)` with other settings than those for small networks; or `"exact"` for the
-      Hessian of a smooth loss, which is Laplace's approximation unless the loss is quadratic.
+      Hessian of a smooth loss, which is Laplace's approximation unless the loss is quadratic. By default it is exact
+      for up to 30 parameters. In 32 bits that needs centered features: calendar years make the Hessian singular.
     - `form`: of a task's covariance, `"diagonal"` or `"full"`. By default it is full for exact curvature only.
     - `spread`, `batch_size`: for gradient steps, the first standard deviation of the prior and the tasks of a step.
     - `solver`: by default `optimizer(optax.adam, learning_rate=1e-3)`. For exact curvature and a list of tasks the
@@ -325,7 +333,10 @@ def niw_meta(
     **Raises:** `InputError` before the training is compiled: for fewer than two tasks, for a task that is empty, not
     finite or unlike the first, for a loss that is not one number a row, and for matrices of over 2,000 parameters.
     """
-    if not isinstance(curvature, Langevin):
+    key, (x, rebuild) = check_key(key, "niw_meta"), inputs.split(x0)
+    if curvature is None:
+        curvature = "exact" if trees.flat_size(x) <= _FEW else "sgld"
+    elif not isinstance(curvature, Langevin):
         check_choice("curvature", curvature, ("sgld", "exact"))
     local = curvature if isinstance(curvature, Langevin) else langevin() if curvature == "sgld" else laplace
     is_exact = local is laplace
@@ -336,7 +347,6 @@ def niw_meta(
     check_count("batch_size", batch_size, 1)
     check_count("steps", steps, 0)
     check_options(options)
-    key, (x, rebuild) = check_key(key, "niw_meta"), inputs.split(x0)
     if (is_exact or is_full) and (size := trees.flat_size(x)) > _MOST_DENSE:
         raise InputError("x0", f"{size} parameters", f"at most {_MOST_DENSE} for exact curvature or the full form")
 
@@ -344,11 +354,13 @@ def niw_meta(
     source, lengths, example = _stream(tasks, key) if callable(tasks) else _stacked(tasks)
     episodes, mean = Episodes(trace(example), source, lengths, local, is_full, int(batch_size)), trees.flatten(x)
     if is_exact and solver is None and lengths is not None:
-        problem, solver, spreads = _Evidence(episodes), EM(), _wide_spread(episodes, mean)
+        start = {"mean": mean, "log_spread": jnp.log(_wide_spread(episodes, mean))}
+        problem, solver = _Evidence(episodes), EM()
     else:
-        problem, spreads = ExpectedLoss(episodes, jax.random.fold_in(key, 2**31 - 1)), jnp.full_like(mean, spread)
+        start = {"mean": mean, "log_spread": jnp.log(jnp.full_like(mean, spread))}
+        problem = ExpectedLoss(episodes, jax.random.fold_in(key, 2**31 - 1), start)
         solver = optimizer(optax.adam, learning_rate=1e-3) if solver is None else solver
-    run = descend(problem, {"mean": mean, "log_spread": jnp.log(spreads)}, solver, steps, key, **options)
+    run = descend(problem, start, solver, steps, key, **options)
     if isinstance(solver, EM) and steps and run.status.ending in (Ending.STEP_LIMIT, Ending.STALLED):
         change = float(run.measures["change"])
         warn(f"EM still changes by {change:.2g}: raise `steps`, unless a spread tends to 0 or the loss is not smooth")

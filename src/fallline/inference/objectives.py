@@ -247,6 +247,29 @@ def _particles(model: Program, guide: Program, data: tuple, particles: int) -> t
     return current().repeat(particle, particles)
 
 
+def coupled_sites(model: Program, guide: Program, data: tuple, plate: str) -> dict[str, Array]:
+    """For each site in a plate: does its density in some row change when a random half of the others is drawn again?"""
+    first, second = (_latent(_sites(guide, {}, data)) for _ in range(2))
+    key = load_numpyro().prng_key()
+
+    def is_redrawn(term: Term) -> Array:
+        axis = term.axis(plate)
+        shape = () if axis is None else (term.value.shape[axis],) + (1,) * (-1 - axis)
+        return jax.random.bernoulli(key, shape=shape) & (axis is not None)
+
+    def densities(is_changed: Array) -> list[dict[str, Term]]:
+        values = {n: jnp.where(is_changed & is_redrawn(t), second[n].value, t.value) for n, t in first.items()}
+        return [{n: _term(site) for n, site in _sites(program, values, data).items()} for program in (model, guide)]
+
+    found: dict[str, Array] = {}
+    for terms in jax.vmap(densities)(jnp.array([False, True])):
+        for name, term in terms.items():
+            if term.axis(plate) is not None:
+                is_same = jnp.isclose(term.value[0], term.value[1], 1e-4, 1e-4, equal_nan=True)
+                found[name] = found.get(name, False) | jnp.any(~is_same & ~is_redrawn(term))
+    return found
+
+
 def _sites(program: Program, given: Mapping[str, Array], data: tuple) -> Sites:
     """The random sites of a run in which some values are given."""
     handlers = load_numpyro().handlers
@@ -296,6 +319,7 @@ def _log_weight(terms: Sequence[Term]) -> Term:
     if others := {name for term in terms for name, _ in term.plates if name in scales and name != plate}:
         expected = "all its rows, or the plain ELBO: importance weights from minibatches give no bound"
         raise InputError("model", f"minibatches of the plate {min(others)!r}, and sites outside it", expected)
+    current().weighed.add(plate)
     total = jnp.asarray(sum(term.by_row(plate) for term in terms))
     return Term(total) if plate is None else Term(total / scales.get(plate, 1), ((plate, -1),))
 

@@ -27,7 +27,7 @@ Departures: there is no language of its own and no transformation into continuat
 same noise and one choice changed, and the results form a surrogate for JAX's reverse mode. The paper's types rule out
 a jump after a reparametrized choice; here nothing does, so give a choice that is compared with a threshold
 `"reinforce"` or `"mvd"`. The rows of a plate are taken to be independent, as NumPyro defines: for the built-in
-objectives they are all enumerated at once, and each has its own score term.
+objectives they are all enumerated at once, and each has its own score term. `fit` tests that on a few draws.
 
 Use it for discrete choices, for guides with hidden choices, and for objectives of your own. Enumerated choices multiply
 the cost, so for long chains of them, as in a hidden Markov model, NumPyro's `TraceEnum_ELBO` is the better tool.
@@ -56,12 +56,13 @@ from ..core.solution import Solution
 from ..core.solver import Solver
 from ..parts.surrogates import score_factor
 from .choices import ENUMERATING, Choice, Run, Strategy, Term, as_strategies, load_numpyro
-from .expected_loss import ExpectedLoss, Traced, check_options, descend
-from .objectives import Program, elbo, resample
+from .expected_loss import ExpectedLoss, Traced, check_options, descend, last_quarter
+from .objectives import Program, coupled_sites, elbo, iwelbo, resample
 
 __all__ = ["VariationalFit", "expectation", "fit"]
 
 _MOST_BRANCHES = 2**20
+_TRIALS = 64  # of the test that the rows of a plate are independent
 _AT_ONCE = 100  # runs of a program in one `vmap`, where there may be many
 
 # ---- the estimator ---------------------------------------------------------------------------------
@@ -71,6 +72,7 @@ def expectation(program: Callable[[], Any], key: Any, strategies: Mapping[str, A
     """An unbiased estimate of the mean result of a random program, whose gradient is unbiased too.
 
     It works inside `jit`, `vmap` and `grad`: `jax.grad(lambda t: expectation(lambda: program(t), key))(t)`.
+    With a built-in objective, no row of a plate may depend on the draws of another row. That is not tested here.
 
     **Arguments:**
     - `program`: a function without arguments that calls `numpyro.sample` and returns a real scalar.
@@ -171,15 +173,20 @@ def _independent_plate(program: Any, start: Any, choices: Mapping[int, Choice], 
         found = run.terms(program) + [choice.log_probability for choice in run.choices.values()]
         return [term for term in found if term.axis(plate) is None]
 
-    sizes = {name: term.value.shape[axis] for term in terms for name, axis in term.plates}
-    plates = {name for choice in choices.values() for name, _ in choice.log_probability.plates if name in sizes}
-    for plate in sorted(plates, key=lambda name: (-sizes[name], name)):
+    for plate in _plates_with_choices(terms, choices):
         try:
             jax.eval_shape(jax.vmap(functools.partial(outside, plate), out_axes=None), np.zeros(2, np.int32))
         except ValueError:  # `vmap` found a result that depends on its argument
             continue
         return plate
     return None
+
+
+def _plates_with_choices(terms: list[Term], choices: Mapping[int, Choice]) -> list[str]:
+    """The largest comes first."""
+    sizes = {name: term.value.shape[axis] for term in terms for name, axis in term.plates}
+    plates = {name for choice in choices.values() for name, _ in choice.log_probability.plates if name in sizes}
+    return sorted(plates, key=lambda name: (-sizes[name], name))
 
 
 def _entries(choice: Choice, plate: str | None) -> tuple[int, ...]:
@@ -212,8 +219,15 @@ class _Programs:
     strategies: dict[str, Strategy]
     data: tuple
 
-    def first(self, key: Array) -> tuple[dict[str, Any], dict[str, Any]]:
-        """The first `x`, and the constraints by name."""
+    def start(self, key: Any, is_whole: bool = False) -> tuple[dict[str, Any], dict[str, Any]]:
+        """The first `x`, and the constraints by name. Refuses rows that the objective would wrongly treat apart."""
+        key = check_key(key, "a guide")
+        x, constraints, coupled = self.traced(functools.partial(self.first, is_whole), key)(key)
+        _check_rows(coupled)
+        return x, constraints
+
+    def first(self, is_whole: bool, key: Array) -> tuple[dict[str, Any], dict[str, Any], dict[str, Any]]:
+        """The first `x`, the constraints by name, and `coupled` near `x`: at `x` itself a weight is often 0."""
         numpyro, x, constraints = load_numpyro(), {}, {}
 
         def note(site: dict[str, Any]) -> Any:
@@ -227,8 +241,20 @@ class _Programs:
             return _constrained(x[name], constraints[name]) if name in x else None
 
         program = numpyro.handlers.substitute(self.result, substitute_fn=note)
-        Run(key, self.strategies, is_first=True).terms(program)
-        return trees.strongly_typed(x), constraints
+        run = Run(key, self.strategies, is_whole=is_whole, is_first=True)
+        plates = _plates_with_choices(run.terms(program), run.choices)
+        near = jax.tree.map(lambda a: a + 0.1 * jnp.cos(jnp.arange(a.size, dtype=a.dtype)).reshape(a.shape), x)
+        params = {name: _constrained(near[name], constraints[name]) for name in x}
+        return trees.strongly_typed(x), constraints, self.coupled({*plates, *run.weighed}, params, key)
+
+    def coupled(self, plates: set[str | None], params: dict[str, Any], key: Array) -> dict[str, Any]:
+        """`coupled_sites` by plate, in several trials."""
+
+        def trial(plate: str, key: Array) -> dict[str, Array]:
+            program = functools.partial(coupled_sites, self.model, self.guide, self.data, plate)
+            return Run(key, {})(_with_params(program, params))
+
+        return {p: jax.lax.map(functools.partial(trial, p), jax.random.split(key, _TRIALS)) for p in plates if p}
 
     def result(self) -> Any:
         return self.objective(self.model, self.guide, *self.data)
@@ -268,6 +294,7 @@ class VariationalFit:
         programs = self._on(data)
         if objective is not None:
             programs = dataclasses.replace(programs, objective=objective, strategies={})
+            programs.start(key)
         values = np.asarray(self._repeated(programs, programs.estimate, samples, key), np.float64)
         return float(values.mean()), float(values.std(ddof=1) / math.sqrt(samples))
 
@@ -280,8 +307,11 @@ class VariationalFit:
         **Raises:** `InputError` as `fit`; `RunError` if the model rules out all particles of a draw.
         """
         check_count("samples", samples, 1)
+        check_count("particles", particles, 1)
         programs = self._on(data)
         program = functools.partial(resample, programs.model, programs.guide, *programs.data, particles=particles)
+        if particles > 1:
+            dataclasses.replace(programs, objective=iwelbo(), strategies={}).start(key, is_whole=True)
 
         def one(params: dict[str, Any], key: Array) -> Any:
             return Run(key, {}, is_whole=True)(_with_params(program, params))
@@ -304,7 +334,8 @@ class VariationalFit:
     def __repr__(self) -> str:
         first, last = -float(self.run.history.get("value", [math.nan])[0]), -float(self.run.value)
         start = "" if math.isnan(first) else f", from {first:.5g}"
-        return f"{self.run.status}\nobjective about {last:.5g}{start}\nparameters: {', '.join(self.params)}"
+        lines = [str(self.run.status), f"objective about {last:.5g}{start}", *last_quarter(self.run)]
+        return "\n".join([*lines, f"parameters: {', '.join(self.params)}"])
 
 
 def fit(
@@ -325,7 +356,8 @@ def fit(
     **Arguments:**
     - `model`, `guide`: NumPyro programs, whose `numpyro.param` sites are trained. The guide may be one of NumPyro's
       automatic ones, or a `marginal`. A plate with a `subsample_size` gives minibatches.
-    - `data`: the argument of both programs, or a tuple of their arguments.
+    - `data`: the argument of both programs, or a tuple of their arguments. A column of pandas becomes an array; a
+      whole table is passed on as it is.
     - `strategies`: as for `expectation`, such as `{"z": "enum"}`.
     - `objective`: `elbo()` by default; `iwelbo`, `p_wake`, `q_wake`, or a function `objective(model, guide, *data)` in
       the words of `fallline.inference.objectives`.
@@ -334,11 +366,13 @@ def fit(
     - `steps`: the step limit; `key`: of `jax.random`, or a seed.
     - `options`: `stop`, `record`, `every` (50 by default), `callback`, `checkpoint`, `progress`, as for `minimize`.
 
-    **Returns:** a `VariationalFit`. Nobody knows the exact gradient, so the run ends at its step limit. A run that
-    diverges warns, and holds the last finite parameters.
+    **Returns:** a `VariationalFit`. Nobody knows the exact gradient, so the run ends at its step limit: print it
+    to see whether it has come to rest. A default step moves a parameter by about 0.01, which suits data in units near
+    1. A run that diverges warns, and holds the last finite parameters.
 
     **Raises:** `InputError` before the training is compiled: as `expectation`, for sites of guide and model that do not
-    match, for data that are not finite, for programs without parameters, and if NumPyro is not installed.
+    match, for data that are not finite, for programs without parameters, and if NumPyro is not installed. Also for a
+    plate whose rows are seen to depend on each other, unless all its draws are reparametrized and have no weights.
     """
     objective = elbo() if objective is None else objective
     for name, program in (("model", model), ("guide", guide), ("objective", objective)):
@@ -351,7 +385,7 @@ def fit(
     of_start, of_value, of_steps = jax.random.split(check_key(key, "fit"), 3)
     with load_numpyro().handlers.seed(rng_seed=of_start):
         _guarded(lambda: guide(*programs.data))  # an automatic guide sets itself up, which must not be traced
-    x, constraints = programs.traced(programs.first, of_start)(of_start)
+    x, constraints = programs.start(of_start)
     if not jax.tree.leaves(x):
         raise InputError("guide", "programs without parameters", "at least one `numpyro.param`")
     for name in x:
@@ -367,8 +401,16 @@ def fit(
         return -jnp.mean(jax.vmap(functools.partial(programs.estimate, params(x)))(jax.random.split(key, int(samples))))
 
     solver = optimizer(optax.adam, learning_rate=0.01) if solver is None else solver
-    run = descend(ExpectedLoss(programs.traced(loss, x, of_value), of_value), x, solver, steps, of_steps, **options)
+    run = descend(ExpectedLoss(programs.traced(loss, x, of_value), of_value, x), x, solver, steps, of_steps, **options)
     return VariationalFit(params(run.x), run, programs)
+
+
+def _check_rows(coupled: Mapping[str, Mapping[str, Array]]) -> None:
+    for plate, sites in coupled.items():
+        for name, trials in sites.items():
+            if np.asarray(trials).any():
+                got = f"the site {name!r}, which depends on other rows of its plate {plate!r}"
+                raise InputError("model or guide", got, "independent rows: write it with `to_event`, outside the plate")
 
 
 def _constrained(value: Any, constraint: Any) -> Any:

@@ -15,5 +15,5 @@ CALLS = {
     Langevin: None,
     LearntPrior: None,
     TaskPosterior: None,
-    niw_meta: {"loss": losses, "x0": 0.0, "tasks": [np.ones(2), np.zeros(3)], "steps": 2},
+    niw_meta: {"loss": losses, "x0": 0.0, "tasks": [np.ones(2), np.zeros(3)], "curvature": "sgld", "steps": 2},
 }

@@ -117,8 +117,9 @@ def _maml_error(weights: Any, key: Any, steps: int = 5, tasks: int = _BATCH) -> 
 
 def maml(seed: int, steps: int) -> Any:
     """The weights that MAML learns with five inner steps."""
-    problem, adam = ExpectedLoss(Partial(_maml_error), jax.random.key(seed)), optimizer(optax.adam, learning_rate=1e-3)
-    return minimize(problem, network(seed), adam, steps=steps, key=seed, every=50, progress=False).x
+    start, adam = network(seed), optimizer(optax.adam, learning_rate=1e-3)
+    problem = ExpectedLoss(Partial(_maml_error), jax.random.key(seed), start)
+    return minimize(problem, start, adam, steps=steps, key=seed, every=50, progress=False).x
 
 
 def _predictions(priors: list[LearntPrior], key: Any, tasks: int) -> Any:
