@@ -167,7 +167,8 @@ def planted(task: Task, fault: str, found: dict[str, float], seed: int) -> tuple
     if fault == "dead":
         model = eqx.tree_at(lambda m: m.layers[1].bias, model, model.layers[1].bias - 20)
     if fault == "inputs":
-        uneven = np.random.default_rng(seed).random(X.shape[1]) < 0.1
+        chances = np.random.default_rng(seed).random(X.shape[1])
+        uneven = chances <= max(0.1, chances.min())  # at least one column
         X = np.where(uneven, 100, 1).astype(np.float32) * X if X.ndim == 2 else 100 * X
     if fault == "saddle":
         narrow, _ = train(task, task.build(task.narrow, key), rate, decay, batch, seed)

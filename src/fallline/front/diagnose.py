@@ -371,6 +371,7 @@ def _copied(weights: np.ndarray, slopes: np.ndarray) -> int:
 
 
 def _equal_to_the_one_before(rows: np.ndarray) -> np.ndarray:
+    rows = rows.astype(np.float64)  # the squares of weights that have blown up
     return np.linalg.norm(np.diff(rows, axis=0), axis=1) <= _SAME * np.linalg.norm(rows[1:], axis=1)
 
 
@@ -408,7 +409,7 @@ def _blocking(found: Diagnosis) -> LayerReport | None:
     Layers behind a dead one still have slopes, as biases do; then the loss shows that they are of no use.
     """
     layer, learns = _most_dead(found.layers), any(layer.learns for layer in _weights(found.layers))
-    is_blind = layer.dead == layer.units and abs(found.loss.value - found.uninformed) < REGAINED * found.uninformed
+    is_blind = layer.dead == layer.units and found.loss.value > HALVED * found.uninformed
     is_dead = layer.dead > 0 and layer.dead >= DEAD * layer.units
     return layer if is_dead and (found.noise_ratio == np.inf or not learns or is_blind) else None
 
