@@ -34,9 +34,10 @@ from .local_posterior import Langevin, langevin
 from .niw_meta import LearntPrior, TaskPosterior, niw_meta
 from .objectives import elbo, iwelbo, marginal, p_wake, q_wake
 from .predictive import Predictive
-from .programmable_vi import VariationalFit, expectation, fit
+from .programmable_vi import VariationalFit, fit
 from .restricted_critics import InvertibleGenerator, invertible_generator
 from .sgld_generalization import GeneralizationBound, examples_needed, running_bound, sghmc, sgld, sgld_generalization
+from .surrogate_program import expectation
 
 if TYPE_CHECKING:
     from .estimators import ConfidenceRegressor

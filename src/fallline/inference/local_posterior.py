@@ -160,9 +160,8 @@ def laplace(loss: Loss, prior: Gaussian, is_full: bool, key: Array | None = None
         return count + 1, trials[best], quadratic._replace(missed=missed)
 
     unknown = Quadratic(prior.mean, prior.mean, units, jnp.asarray(jnp.inf, units.dtype))
-    found = jax.lax.while_loop(lambda c: (c[0] < _NEWTON_STEPS) & (c[2].missed > 1e-6), step, (0, prior.mean, unknown))[
-        2
-    ]
+    first = 0, prior.mean, unknown
+    *_, found = jax.lax.while_loop(lambda c: (c[0] < _NEWTON_STEPS) & (c[2].missed > 1e-6), step, first)
     if is_full:
         return found
     lowest = found.center - (units * jnp.linalg.pinv(units * found.curvature, hermitian=True)) @ found.slope

@@ -58,6 +58,7 @@ from ..core.solver import Solver, State
 from ..core.status import Ending
 from .expected_loss import ExpectedLoss, Traced, check_options, descend, last_quarter
 from .local_posterior import Gaussian, Langevin, Loss, Quadratic, langevin, laplace
+from .tasks import as_stack, as_stream, as_task, count_rows
 
 __all__ = ["LearntPrior", "TaskPosterior", "niw_meta"]
 
@@ -278,7 +279,7 @@ class LearntPrior(_Belief):
         `RunError` if Newton's method finds no mode.
         """
         check_count("steps", steps, 1)
-        task, key = _checked("task", task), check_key(key, "adapt")
+        task, key = as_task("task", task), check_key(key, "adapt")
         objective = _Adaptation(self._trace(task), task, self.gaussian)
         if self._is_exact:
             posterior, is_found = objective.exactly(self._is_full)
@@ -351,7 +352,7 @@ def niw_meta(
         raise InputError("x0", f"{size} parameters", f"at most {_MOST_DENSE} for exact curvature or the full form")
 
     trace = functools.partial(_traced_losses, loss, x, rebuild)
-    source, lengths, example = _stream(tasks, key) if callable(tasks) else _stacked(tasks)
+    source, lengths, example = as_stream(tasks, key) if callable(tasks) else as_stack(tasks)
     episodes, mean = Episodes(trace(example), source, lengths, local, is_full, int(batch_size)), trees.flatten(x)
     if is_exact and solver is None and lengths is not None:
         start = {"mean": mean, "log_spread": jnp.log(_wide_spread(episodes, mean))}
@@ -375,48 +376,10 @@ def _traced_losses(loss: Any, like: PyTree, rebuild: Any, task: PyTree) -> Trace
     """The user's loss as a function of one vector, for tasks of this shape."""
 
     def losses(theta: Array, task: PyTree) -> Array:
-        each, rows = loss(_shaped(like, rebuild, theta), task), _length(task)
+        each, rows = loss(_shaped(like, rebuild, theta), task), count_rows(task)
         if getattr(each, "shape", None) != (rows,) or not jnp.issubdtype(each.dtype, jnp.floating):
             raise InputError("loss", f"{trees.describe(each)} from {rows} rows", "one real loss for each row")
         return each
 
     theta = jax.eval_shape(trees.flatten, like)
     return guard("loss", trees.describe(loss), lambda: Traced(losses, theta, task, written=(loss, rebuild)))
-
-
-def _stream(draw: Callable[[Array], PyTree], key: Array) -> tuple[Traced, None, PyTree]:
-    traced = guard(
-        "tasks", "a function of a key", lambda: Traced(lambda k: _checked("tasks", draw(k)), key, written=draw)
-    )
-    return traced, None, jax.eval_shape(lambda key: traced(key), key)
-
-
-def _stacked(tasks: Any) -> tuple[PyTree, np.ndarray, PyTree]:
-    """The tasks, each filled up with its own rows so that the loss is finite there; their lengths; the first one."""
-    if not isinstance(tasks, list) or len(tasks) < 2:
-        got = f"a list of {len(tasks)}" if isinstance(tasks, list) else trees.describe(tasks)
-        raise InputError("tasks", got, "a list of at least two tasks, or a function that draws one from a key")
-    tasks = [_checked(f"tasks[{i}]", task) for i, task in enumerate(tasks)]
-    shapes = [jax.tree.map(lambda a: a.shape[1:], task) for task in tasks]
-    for i, shape in enumerate(shapes):
-        if shape != shapes[0]:
-            raise InputError(f"tasks[{i}]", f"rows of the shapes {shape}", f"those of the first task, {shapes[0]}")
-    lengths = np.array([_length(task) for task in tasks], np.int32)
-    rows = np.arange(lengths.max())
-    stacked = jax.tree.map(lambda *parts: np.stack([np.asarray(a)[rows % len(a)] for a in parts]), *tasks)
-    return stacked, lengths, jax.tree.map(lambda a: a[0], stacked)
-
-
-def _checked(name: str, task: PyTree) -> PyTree:
-    task = jax.tree.map(lambda a: a.to_numpy() if hasattr(a, "to_numpy") else a, task)  # columns of a table
-    leaves = jax.tree.leaves(task := inputs.as_arrays(task))
-    lengths = {len(a) if eqx.is_array(a) and a.ndim and a.dtype.kind not in "OUS" else 0 for a in leaves}
-    if len(lengths) != 1 or 0 in lengths:
-        got = ", ".join(map(trees.describe, leaves)) or "no arrays"
-        raise InputError(name, got, "arrays of numbers that share one leading axis of at least one row")
-    inputs.check_finite(name, task)
-    return task
-
-
-def _length(task: PyTree) -> int:
-    return len(jax.tree.leaves(task)[0])

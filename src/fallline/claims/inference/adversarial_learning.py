@@ -140,7 +140,7 @@ def _measure_factor(track: Track, seeds: int, likelihood: float) -> Measured:
         x = rng.normal(rng.normal(size=(20_000, 1)) * LOADINGS, SPREADS).astype(np.float32)
         model = symmetric_vae(x, 1, likelihood=likelihood, hidden=0, critic="quadratic", learning_rate=0.01, key=seed)
         learned = np.abs(model.decoder.network.layers[0].weight).ravel(), np.exp(model.decoder.log_spread)
-        found.append((model.units.spread * np.concatenate(learned)).tolist())
+        found.append((model.units.spread * np.stack(learned)).ravel().tolist())
     return {"found": found}
 
 

@@ -14,7 +14,8 @@ from scipy import integrate, special, stats
 from ...core.optimizer import optimizer
 from ...inference.choices import load_numpyro, strategy
 from ...inference.objectives import elbo, iwelbo, marginal
-from ...inference.programmable_vi import expectation, fit
+from ...inference.programmable_vi import fit
+from ...inference.surrogate_program import expectation
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import COLORS
 
