@@ -25,7 +25,8 @@ class Environment(eqx.Module):
     """A simulator, written as two pure JAX functions.
 
     **Arguments:**
-    - `reset`: `key -> (observation, state)`. The observation is an array, the state any pytree.
+    - `reset`: `key -> (observation, state)`. The state is any pytree. The observation is an array, which policies take
+      as it is: choose units in which its numbers are of a size near 1.
     - `step`: `(key, state, action) -> (observation, state, reward, done)`, where the last two are scalars.
     - `actions`: the number of actions to choose from; or a tuple, the shape of an action that is real numbers.
     - `horizon`: the most steps of an episode.
@@ -112,7 +113,8 @@ def as_environment(environment: Any, horizon: int | None = None) -> Environment:
     - `environment`: a name of gymnax, such as `"CartPole-v1"`; a gymnax environment, alone or with its parameters as
       `gymnax.make` returns them; a JaxMARL environment whose agents have observations of one size and the same number
       of actions (the team gets the mean of their rewards); or an `Environment`.
-    - `horizon`: the most steps of an episode; by default the environment's own limit.
+    - `horizon`: the most steps of an episode; by default the environment's own limit. It takes the place of gymnax's
+      limit, also where it is longer. An episode of JaxMARL can only be shortened.
 
     **Raises:** `InputError` for anything else, and for a name without the extra `gymnax`.
     """
@@ -164,7 +166,8 @@ def _of_jaxmarl(env: Any, horizon: Any) -> Environment:
     counts = {int(getattr(env.action_space(agent), "n", 0)) for agent in env.agents}
     if len(counts) > 1 or 0 in counts:
         raise InputError("environment", type(env).__name__, "agents with the same number of discrete actions")
-    horizon = getattr(env, "max_steps", None) if horizon is None else horizon
+    if hasattr(env, "max_steps") and horizon is None:
+        horizon = env.max_steps + 1  # SMAX and MPE test their limit before they count the step
     reset, step, allowed = (Partial(fn, env) for fn in (_jaxmarl_reset, _jaxmarl_step, _jaxmarl_allowed))
     return Environment(reset, step, counts.pop(), horizon, agents=len(env.agents), allowed=allowed)
 
@@ -185,6 +188,6 @@ def _jaxmarl_step(env: Any, key: Array, state: Any, action: Array) -> Any:
 
 def _jaxmarl_allowed(env: Any, state: Any) -> Array:
     try:
-        return _rows(env, env.get_avail_actions(state))
+        return _rows(env, getattr(env, "get_legal_moves", env.get_avail_actions)(state))  # the first is Hanabi's
     except NotImplementedError:
         return jnp.ones((len(env.agents), env.action_space(env.agents[0]).n), bool)
