@@ -37,7 +37,7 @@ def peer():
     from stable_baselines3.common.evaluation import evaluate_policy
 
     torch.set_num_threads(1)
-    (problem, linear), solver, counts = cart_pole(), policy.policy_gradient(), {}
+    (problem, linear), solver, counts = cart_pole(), policy.policy_gradient(0.2), {}
     wide = policy.Policy(problem.environment, (64, 64))
     made = functools.partial(make_vec_env, "CartPole-v1", env_kwargs={"max_episode_steps": 200})
     model = PPO("MlpPolicy", made(1), seed=0)

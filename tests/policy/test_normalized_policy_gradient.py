@@ -125,7 +125,17 @@ def ladder(rewards):
 def test_the_first_call_learns_in_any_unit_and_does_not_call_its_best_return_a_stall(unit, x32):
     solution = train(ladder(unit * np.arange(21)), steps=600, every=2)
     assert solution.measures["total_reward"] > 0.98 * 210 * unit
-    assert solution.status.ending is Ending.STEP_LIMIT
+    assert solution.status.ending is Ending.STEP_LIMIT and not solution.status.cause
+
+
+def test_a_run_that_learns_nothing_says_so(x32):
+    assert "no clear gain, the total reward went from 20 to 20" in str(train(ladder(np.ones(21)), steps=600, every=2))
+
+
+def test_the_default_step_is_seldom_sure_of_a_poor_arm(x32):
+    """Eleven arms pay 0, 0.1, …, 1. At a step size of 0.2, half of these runs end on another than the best."""
+    bandit = Environment(lambda key: (1.0, ()), lambda key, state, arm: (1.0, (), arm / 10, True), 11, 1)
+    assert sum(train(bandit, key=key).measures["total_reward"] > 0.95 for key in range(10)) >= 8
 
 
 def test_rewards_that_are_nan(x32):

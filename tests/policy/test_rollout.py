@@ -22,6 +22,7 @@ def test_nothing_counts_after_the_end_of_an_episode_even_if_it_is_nan(x32):
     solution = minimize(problem, model, policy_gradient(episodes=500), steps=2, every=2, key=0)
     assert solution.status.name == "step limit"
     assert solution.measures["total_reward"] == pytest.approx(lengths.mean())
+    assert solution.measures["uncertainty"] == pytest.approx(lengths.std(ddof=1) / np.sqrt(32))
     assert solution.value == pytest.approx(-np.mean(2 * (1 - 0.5**lengths)))
     assert abs(solution.calls.environment_step - 2500) < 4 * np.sqrt(1250)
 

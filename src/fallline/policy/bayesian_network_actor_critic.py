@@ -222,6 +222,7 @@ def bayesian_network_actor_critic(
     - `steps`, `every`, `key`, and `options` such as `checkpoint`: as for `minimize`.
 
     **Returns:** a `Solution` whose `x` is a `TeamPolicy`. Its history has `total_reward` and the graph's `density`.
+    The status says "no clear gain" unless the recorded total reward has risen by more than two standard errors.
 
     **Raises:** `InputError` for a graph with a cycle, a discount outside [0, 1), or rewards that are not finite from
     the start. A later reward that is not finite ends the run as diverged, with a policy from before it.

@@ -240,7 +240,7 @@ def _features(problem: PolicyProblem, episodes: Episodes) -> Float[Array, "horiz
 
 
 def policy_gradient(
-    step_size: float = 0.2,
+    step_size: float = 0.05,
     method: str = "n-pg-igt",
     schedule: str = "slow",
     *,
@@ -250,8 +250,8 @@ def policy_gradient(
     """A policy gradient method as a solver of a `PolicyProblem`, for `minimize` and `sweep`.
 
     **Arguments:**
-    - `step_size`: the length of the first step. For `"harpg"` and `"plain"` it multiplies the gradient, and must be
-      chosen for the size of the rewards.
+    - `step_size`: the length of the first step. Long steps learn sooner, but can make a policy sure of a poor action.
+      For `"harpg"` and `"plain"` it multiplies the gradient, and must be chosen for the size of the rewards.
     - `method`: `"n-pg-igt"`, `"n-harpg"`, `"harpg"`, normalized `"momentum"`, or the `"plain"` policy gradient.
     - `schedule`: steps that shrink like t^(−1/4) (`"slow"`), or as the guarantee asks (`"paper"`).
     - `episodes`: how many are averaged in a gradient. (N)-HARPG plays as many again for its Hessian product.
@@ -292,6 +292,7 @@ def normalized_policy_gradient(
 
     **Returns:** a `Solution` whose `x` is the policy. `history["total_reward"]` is the learning curve, and
     `calls.environment_step` what it took. A run ends at its step limit: no test can tell that a policy is the best.
+    The status says "no clear gain" unless the recorded total reward has risen by more than two standard errors.
 
     **Raises:** `InputError` for a discount outside [0, 1), a policy that does not fit, or rewards that are not finite
     from the start. A later reward that is not finite ends the run as diverged, with a policy from before it.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import dataclasses
 import math
 from collections.abc import Callable, Mapping
 from typing import Any, ClassVar, NamedTuple
@@ -80,7 +81,7 @@ def roll_out(environment: Environment, act: Callable[..., Any], noise: PyTree, k
 class EpisodeProblem(Problem):
     """What the problems of one agent and of a team share: a policy is judged by episodes on fixed keys."""
 
-    measures: ClassVar[tuple[str, ...]] = ("value", "total_reward")
+    measures: ClassVar[tuple[str, ...]] = ("value", "total_reward", "uncertainty")
     measuring: ClassVar[Calls] = Calls(value=1)
 
     environment: Environment
@@ -125,7 +126,12 @@ class EpisodeProblem(Problem):
     def judge(self, episodes: Episodes) -> dict[str, Array]:
         """The measures of some episodes."""
         rewards = jnp.mean(episodes.rewards, axis=1, keepdims=True)
-        return {"value": -jnp.sum(self.discounts(rewards.dtype) * rewards), "total_reward": jnp.sum(rewards)}
+        totals = jnp.sum(episodes.rewards, axis=0)
+        return {
+            "value": -jnp.sum(self.discounts(rewards.dtype) * rewards),
+            "total_reward": jnp.sum(rewards),
+            "uncertainty": jnp.std(totals) / math.sqrt(max(len(totals) - 1, 1)),
+        }
 
     def measure(self, x: PyTree) -> dict[str, Array]:
         return self.judge(self.evaluation(x))
@@ -143,8 +149,9 @@ class PolicyProblem(EpisodeProblem):
     """The return of one agent's policy, as a problem for `minimize` and `sweep`. A point is a model like `Policy`.
 
     The measures are means over episodes on fixed keys, which training never sees: `value`, minus the discounted return,
-    and `total_reward`, the plain sum of an episode's rewards. Measuring counts as one `value` and plays all these
-    episodes, so pass `every=50` or so to `minimize`. `calls.environment_step` counts the steps of training.
+    and `total_reward`, the plain sum of an episode's rewards, whose standard error is `uncertainty`. Measuring counts
+    as one `value` and plays all these episodes, so pass `every=50` or so to `minimize`.
+    `calls.environment_step` counts the steps of training.
 
     **Arguments:** `environment`, as for `as_environment`; `discount`; `evaluations`, the episodes of one measurement.
 
@@ -233,9 +240,20 @@ class EpisodeSolver(Solver):
 
 
 def train(problem: EpisodeProblem, policy: Any, solver: Solver, **options: Any) -> Solution:
-    """`minimize`, with an `InputError` where not even the first policy has a return."""
+    """`minimize`, whose status says if nothing was gained. A first policy without a return is an `InputError`."""
     solution = minimize(problem, policy, solver, **options)
-    if not is_traced(solution.value) and not np.isfinite(solution.value):
-        total = float(solution.measures["total_reward"])
+    if is_traced(solution.value):
+        return solution
+    total, history = float(solution.measures["total_reward"]), solution.history
+    if not np.isfinite(solution.value):
         raise InputError("environment", f"rewards that sum to {total} before any training", "finite rewards")
-    return solution
+    if solution.status.cause or not {"total_reward", "uncertainty"} <= history.keys():
+        return solution
+    first = float(history["total_reward"][0])
+    if total - first > 2 * math.hypot(history["uncertainty"][0], solution.measures["uncertainty"]):
+        return solution
+    cause = (
+        f"no clear gain, the total reward went from {first:.4g} to {total:.4g}; "
+        "try observations of a size near 1, a smaller step size, or more episodes"
+    )
+    return dataclasses.replace(solution, status=dataclasses.replace(solution.status, cause=cause))

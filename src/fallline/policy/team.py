@@ -119,7 +119,7 @@ class TeamPolicy(eqx.Module):
 class TeamProblem(EpisodeProblem):
     """The return of a `TeamPolicy`, as a problem for `minimize` and `sweep`.
 
-    Arguments, measures and account are those of `PolicyProblem`. A third measure, `density`, is the share of the
+    Arguments, measures and account are those of `PolicyProblem`. One more measure, `density`, is the share of the
     possible edges that the team used, from 0 for independent agents to 1. Graphs are measured without their noise.
 
     **Raises:** `InputError` for a discount outside [0, 1), and for the environment of a single agent.
