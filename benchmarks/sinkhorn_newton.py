@@ -83,9 +83,9 @@ def main() -> None:
 
     x, y = clouds()
     kernel, zeros = costs(x, y).times(30.0), jnp.zeros(POINTS)
-    weights, entries = zeros + 1 / POINTS, jnp.asarray(np.random.default_rng(0).random((POINTS, POINTS), np.float32))
+    weights, entries = zeros + 1 / POINTS, jnp.asarray(np.random.default_rng(0).random((8, POINTS), np.float32))
     near = kernel.balanced(zeros, weights, zeros)[0]
-    exponentials = jax.jit(lambda a: jnp.exp(-a))
+    exponentials = jax.jit(lambda a: jax.lax.fori_loop(0, POINTS // 8, lambda _, a: jnp.exp(-a), a))  # in the cache
     passes = {
         "ours": lambda: jax.block_until_ready(kernel.balanced(zeros, weights, near)),
         "bare exponentials": lambda: jax.block_until_ready(exponentials(entries)),
