@@ -16,6 +16,8 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, ArrayLike
 
+__all__ = ["bernoulli_alternatives", "normal_alternatives", "score_factor", "score_surrogate"]
+
 
 def score_factor(log_probability: Array) -> Array:
     """One, with the derivatives of p(z) / p₀(z), where p₀ is p at the present parameters. Entry by entry."""
