@@ -144,8 +144,9 @@ def views(pictures: Mapping[str, Any]) -> str:
         shown, ahead = fan.record[-max(40, 5 * len(fan.medians)) :], now + np.arange(len(fan.medians) + 1)
         axis.plot(np.arange(now - len(shown), now) + 1, shown, ".-", color="#444", linewidth=1, label="record")
         axis.plot(ahead, [last, *fan.medians], color=INK[0], label="median")
-        for (name, (low, high)), color in zip(fan.intervals.items(), INK, strict=False):
-            axis.fill_between(ahead, [last, *low], [last, *high], color=color, alpha=0.2, label=name)
+        for i, (name, (low, high)) in enumerate(fan.intervals.items()):
+            style = {"facecolor": "none", "linestyle": "--"} if i else {"facecolor": INK[0], "alpha": 0.2}
+            axis.fill_between(ahead, [last, *low], [last, *high], edgecolor=INK[i], label=name, **style)
         axis.set(title=title, xlabel="row")
         axis.legend(frameon=False, fontsize="small", loc="center left", bbox_to_anchor=(1, 0.5))
     return to_svg(figure)

@@ -145,7 +145,7 @@ def _write_folder_page(folder: Path) -> None:
         by = f" by {run['status']['by']}" if run["status"]["by"] else ""
         lead = f"{run['status']['name'].capitalize()}{by} at step {run['status']['step']}."
         sections.append(_ending_of(run))
-        sections += _figure(folder, "Pictures", "pictures.svg", "Where the run started, and where it ended.")
+        sections += _figure(folder, "Pictures", "pictures.svg", "The problem, and what the run made of it.")
         sections += _figure(folder, "History", "history.svg", "Every record of the run, by step.")
     if certificate:
         lead = f"{lead} {certificate['verdict'].capitalize()}: {certificate['reason']}.".strip()
