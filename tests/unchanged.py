@@ -44,12 +44,14 @@ def subject(test):
 
 @functools.cache
 def _called():
-    """For each public name the method whose case says how to call it."""
+    """For each public name the method whose case says how to call it; None for a name that two rooms have."""
     files = {name: CONFORMANCE / "cases" / f"{row.snake}.py" for name, row in catalog().items()}
     texts = {name: file.read_text("utf-8") for name, file in files.items() if file.exists()}
-    return {
-        called: name for name, text in texts.items() for called in re.findall(r"^    (?:\w+\.)?(\w+): ", text, re.M)
-    }
+    found = {}
+    for name, text in texts.items():
+        for called in set(re.findall(r"^    (?:\w+\.)?(\w+): ", text, re.M)):
+            found[called] = None if called in found else name
+    return found
 
 
 @functools.cache
