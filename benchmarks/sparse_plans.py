@@ -12,7 +12,7 @@ import time
 
 import jax
 import numpy as np
-from timing import interleaved, report
+from timing import interleaved, profile, report
 
 from fallline.transport import sparsity_constrained_ot
 
@@ -35,6 +35,7 @@ def compare(k: int, dtype: str) -> None:
     rows = {f"{name}, s": spent for name, spent in seconds.items()}
     rows |= {f"{name}, median marginal error": float(np.median(error)) for name, error in errors.items()}
     report(f"{PLANS} plans, k = {k}, fallline in {dtype}", rows, "10 times faster than POT")
+    profile("these plans", runs["fallline"], 5)
 
 
 if __name__ == "__main__":

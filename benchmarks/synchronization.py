@@ -20,7 +20,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from threadpoolctl import threadpool_limits
-from timing import interleaved, report
+from timing import interleaved, profile, report
 
 from fallline.recovery import joint_alignment, phase_synchronization, projected_power, unit_entries
 from fallline.recovery.pairs import Rows
@@ -99,6 +99,7 @@ def synchronization() -> None:
         rows["pymanopt over the loop"] = seconds["pymanopt"] / seconds["the loop"]
         rows["pymanopt over the whole call"] = seconds["pymanopt"] / seconds["whole call"]
     report("synchronization of 500 phases", rows, "pymanopt over the loop at least 4")
+    profile("the loop", timed["the loop"], 4)
 
 
 def dense_start(i: np.ndarray, j: np.ndarray, y: np.ndarray, n: int, m: int) -> np.ndarray:
