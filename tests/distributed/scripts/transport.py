@@ -1,8 +1,11 @@
-"""Where a run listens; then rounds over a million numbers: what the operating system counted on the loopback interface,
+"""Where a run listens; then rounds over a million numbers: what the operating system counted on its sockets,
 and what is declared.
 """
 
+import contextlib
 import socket
+import struct
+from pathlib import Path
 
 import numpy as np
 from jax.experimental import multihost_utils
@@ -19,15 +22,17 @@ def loss(x, batch):
     return (batch * x).sum(axis=1)
 
 
-def loopback():
-    """Bytes sent over the loopback interface since it is up.
+def exchanged():
+    """Bytes that the sockets of this process have delivered and received: between two processes, all bytes.
 
-    Without the headers of Ethernet, IP and TCP, 54 bytes a packet or more: a busy machine needs more packets.
+    Unlike those of the interface, these counters leave out headers, and packets that a busy machine sends twice.
     """
-    with open("/proc/net/dev") as file:
-        _, counts = next(line.split(":") for line in file if line.strip().startswith("lo:"))
-    size, packets = map(int, counts.split()[8:10])
-    return size - 54 * packets
+    total = 0
+    for path in filter(Path.is_socket, Path("/proc/self/fd").iterdir()):
+        with contextlib.suppress(OSError), socket.fromfd(int(path.name), socket.AF_INET, socket.SOCK_STREAM) as copy:
+            info = copy.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 136)
+            total += sum(struct.unpack_from("QQ", info, 120))  # tcpi_bytes_acked, tcpi_bytes_received
+    return total
 
 
 def addresses(wanted):
@@ -47,10 +52,11 @@ print("connected", *addresses("01"))
 
 def sent(solver, rounds):
     multihost_utils.sync_global_devices("before")
-    before = loopback()
+    before = exchanged()
+    multihost_utils.sync_global_devices("counted")
     fl.minimize(problem, x0, solver, steps=rounds, every=1000)
     multihost_utils.sync_global_devices("after")
-    return loopback() - before
+    return exchanged() - before
 
 
 rows = np.random.default_rng(0).normal(size=(4, 1, SIZE)).astype(np.float32)
@@ -58,7 +64,7 @@ problem, x0 = Sharded(loss, rows, mesh=mesh), np.zeros(SIZE, np.float32)
 for codec in (Plain(), Signs()):
     for exchange in ("gathered", "sliced"):
         solver = double_squeeze(0.1, codec, blocks=4, exchange=exchange)
-        # What else happens on the interface, such as packets that are sent again, only adds.
+        # What else the processes say, such as that they are alive, only adds.
         few = min(sent(solver, 1) for _ in range(3))
         counted = (min(sent(solver, 1 + ROUNDS) for _ in range(3)) - few) / ROUNDS
         print(f"{exchange} {counted / (solver.account(problem, x0).transport * mesh.size):.6f}")
