@@ -16,7 +16,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import scipy.optimize
-from timing import interleaved, report
+from timing import interleaved, profile, report
 
 import fallline as fl
 from fallline.problems.shares import shares
@@ -93,6 +93,9 @@ def many_starts() -> None:
     rows["fallline: at the least value"] = int(np.sum(np.abs(found.value - LEAST) < 1e-5))
     rows |= {f"{name}, ms a start": 1e3 * t / (STARTS if name == "fallline" else FEW) for name, t in seconds.items()}
     report("HS77 from 1,000 starts", rows, "30 times faster than loops")
+    print(f"steps: {np.median(found.steps):g} in the median, {np.max(found.steps)} at most")
+    print(f"{np.sum(found.state.has_failed)} starts needed the interior point")
+    profile("HS77 from 1,000 starts", runs["fallline"], most=12)
 
 
 def first_call() -> None:

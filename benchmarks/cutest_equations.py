@@ -20,7 +20,7 @@ from timing import report
 
 import fallline as fl
 from fallline.constrained import Constrained, exact_augmented_lagrangian
-from fallline.front.interior_point import InteriorPoint
+from fallline.front.equations import Equations
 
 NAMES = """HS6 BT5 BT9 HS28 BT10 HIMMELBA BT12 HS40 BT3 BT6 BT11 HS7 HS51 SINVALNE BOOTH HS52 HS47 HS48 HS50 HS77
 TRIGON1NE HS78 HS56 HELIXNE HS42 HS79 ORTHREGB GOTTFR HIMMELBE DENSCHNCNE DENSCHNFNE HIMMELBC INTEQNE BT2"""
@@ -72,7 +72,7 @@ def with_ipopt(f, c, x0):
 def main() -> None:
     jax.config.update("jax_enable_x64", True)
     jax.config.update("jax_disable_most_optimizations", True)  # steps count here, not seconds
-    solvers = {"fallline's default": InteriorPoint(), "exact_augmented_lagrangian": exact_augmented_lagrangian()}
+    solvers = {"fallline's default": Equations(falls_back=True), "exact_augmented_lagrangian": exact_augmented_lagrangian()}
     peers = {"IPOPT": with_ipopt} if importlib.util.find_spec("casadi") else {}
     if not peers:
         print("left out: IPOPT needs the package casadi")

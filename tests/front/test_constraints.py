@@ -10,6 +10,7 @@ import pytest
 from scipy.optimize import LinearConstraint, NonlinearConstraint, minimize
 
 import fallline as fl
+from fallline.constrained import exact_augmented_lagrangian
 
 
 def squares(x, a):
@@ -97,6 +98,28 @@ def test_a_saddle_along_the_constraint_is_left(x64):
     saddle = fl.certify(lambda x: x[0] ** 2 + 2 * x[1] ** 2, [0.0, 1.0], constraints=lambda x: x @ x - 1)
     assert saddle.verdict is fl.Verdict.STRICT_SADDLE
     np.testing.assert_allclose(saddle.rayleigh, -2, atol=1e-6)  # 2 − 4, by the Lagrangian
+
+
+def _on_the_circle(start, unit=1.0, solver=None, **options):
+    """On the unit circle x₀² + 2x₁² has its minima at (±1, 0), and its maxima at (0, ±1)."""
+    objective, circle = lambda x, unit: unit * (x[0] ** 2 + 2 * x[1] ** 2), lambda x, _: x @ x - 1
+    return fl.minimize(objective, start, solver, args=(np.float64(unit),), constraints=circle, **options)
+
+
+def test_equations_alone_take_the_steps_of_the_augmented_lagrangian_in_any_units(x64):
+    published = _on_the_circle([2.0, 0.5], solver=exact_augmented_lagrangian()).history["value"]
+    np.testing.assert_allclose(_on_the_circle([2.0, 0.5]).history["value"][: len(published)], published, rtol=1e-12)
+    for unit in (1e-6, 1, 1e6):
+        found = _on_the_circle([2.0, 0.5], unit)
+        assert found.certificate.is_minimum
+        np.testing.assert_allclose(found.x, [1, 0], atol=1e-7)
+
+
+def test_members_of_a_batch_that_newtons_method_fails_on_reach_a_minimum_too(x64):
+    """The second start is a maximum, the third leads to one, and at the last the equation has no slope."""
+    found = jax.vmap(_on_the_circle)(np.array([[2.0, 0.5], [0, 1], [0, 3], [1e-9, 0]]))
+    assert found.status.converged.all() and not found.state.has_failed[0]
+    np.testing.assert_allclose(np.abs(found.x), np.tile([1, 0], (4, 1)), atol=1e-7)
 
 
 def test_constraints_that_contradict_or_repeat(x64):

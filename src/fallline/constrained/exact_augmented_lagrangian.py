@@ -27,9 +27,9 @@ Departures: where the gradients of f or of an equation are shorter than 1 at the
 units, so that they do not pass for solved. `inner="lu"` solves the system exactly. The run ends where G has nearly
 dependent rows, as the authors' does.
 
-Use it for equality constraints alone, in 64 bits; `fallline.minimize` takes inequalities and bounds too. It needs the
-dense Hessian, so a few thousand coordinates are the limit. It may end at a saddle along the constraints, or at a
-maximum; `fallline.certify` tells.
+Use it for equality constraints alone, in 64 bits. It needs the dense Hessian, so a few thousand coordinates are the
+limit. It may end at a saddle along the constraints, or at a maximum. For equations `fallline.minimize` begins with it
+by default, and goes on with another method where it finds no minimum.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from typing import Any, ClassVar, NamedTuple
 import equinox as eqx
 import jax
 import jax.numpy as jnp
-from jaxtyping import Array, Float, PyTree
+from jaxtyping import Array, Bool, Float, PyTree
 
 from ..core import trees
 from ..core.calls import Calls, strong
@@ -97,6 +97,7 @@ class System(NamedTuple):
     right: Float[Array, " n+m"]
     hessian: Float[Array, "n n"]
     jacobian: Float[Array, "m n"]
+    is_convex: Bool[Array, ""]  # along the constraints
     independence: Float[Array, ""]
     hardness: Float[Array, ""]  # Ψ
     size: Float[Array, ""]  # Υ
@@ -147,6 +148,13 @@ class ExactAugmentedLagrangian(Solver):
         )
 
     def step(self, problem: Any, state: AugmentedLagrangianState, *, key: Array | None) -> Any:
+        return self.advance(problem, state, key)[0]
+
+    def advance(self, problem: Any, state: AugmentedLagrangianState, key: Array | None) -> tuple[Any, System, Array]:
+        """The state after a step, the system that the step solved, and [∇ₓL; c] after it.
+
+        A batch goes on with the members that are `done`. These do not search, or all others would wait for them.
+        """
         flat, n = trees.flatten(state.x), trees.flat_size(state.x)
         unit, units = state.units
         problem, multipliers = Scaled(problem, unit, units), state.multipliers * units / unit
@@ -162,6 +170,7 @@ class ExactAugmentedLagrangian(Solver):
         move, penalties, accuracy = self._direction(system, state, derivative, key)
         decrease = jnp.vdot(derivative(penalties), move)
         merit = _merit(seen, multipliers, penalties)
+        merit = merit + 10 * jnp.finfo(merit.dtype).eps * jnp.abs(merit)  # the last steps gain less than rounding
 
         def along(share: Array) -> tuple[PyTree, Array]:
             return trees.unflatten(flat + share * move[:n], state.x), multipliers + share * move[n:]
@@ -169,7 +178,7 @@ class ExactAugmentedLagrangian(Solver):
         def too_long(trial: tuple[Any, ...]) -> Array:
             share, there, trials = trial
             is_lower = _merit(there, along(share)[1], penalties) <= merit + share * self.armijo * decrease
-            return (trials == 0) | (~is_lower & (trials <= _HALVINGS))
+            return (trials == 0) | (~is_lower & (trials <= _HALVINGS) & ~state.done)
 
         def shorter(trial: tuple[Any, ...]) -> tuple[Any, ...]:
             share = trial[0] / 2
@@ -178,9 +187,9 @@ class ExactAugmentedLagrangian(Solver):
         share, there, trials = jax.lax.while_loop(too_long, shorter, (2 * jnp.ones_like(merit), seen, jnp.int32(0)))
         x, multipliers = along(share)
         value, violation, slope = there
-        size = jnp.hypot(jnp.linalg.norm(slope), jnp.linalg.norm(violation))
+        residual = jnp.concatenate([slope, violation])
         is_singular = system.independence < _LEAST_INDEPENDENCE
-        return AugmentedLagrangianState(
+        state = AugmentedLagrangianState(
             x,
             state.calls + Calls(gradient=trials + 1, constraint=trials + 2, hvp=n),
             multipliers * unit / units,
@@ -190,8 +199,9 @@ class ExactAugmentedLagrangian(Solver):
             stationarity=jnp.linalg.norm(slope) * unit,
             infeasibility=jnp.linalg.norm(violation * units),
             value=jnp.where(is_singular, jnp.nan, value * unit),
-            done=(size <= self.tolerance) & ~is_singular,
+            done=(jnp.linalg.norm(residual) <= self.tolerance) & ~is_singular,
         )
+        return state, system, residual
 
     def _direction(self, system: System, state: Any, derivative: Any, key: Any) -> tuple[Array, Array, Array]:
         """The direction z, and the penalties and accuracy for which it lowers the merit function."""
@@ -214,14 +224,15 @@ class ExactAugmentedLagrangian(Solver):
         def insufficient(trial: tuple[Array, ...]) -> Array:
             z, penalties, _, attempt = trial
             enough = jnp.vdot(derivative(penalties), z) <= -penalties[1] / 2 * norm**2
-            return (attempt == 0) | (~enough & (penalties[0] <= 1e8) & (penalties[1] >= 1e-8))
+            return (attempt == 0) | (~enough & (penalties[0] <= 1e8) & (penalties[1] >= 1e-8) & ~state.done)
 
         def stricter(trial: tuple[Array, ...]) -> tuple[Array, ...]:
             z, penalties, accuracy, attempt = trial
             growth = jnp.where(attempt == 0, 1, self.growth).astype(z.dtype)  # the first attempt is with the last ones
             penalties = penalties * jnp.stack([growth**2, 1 / growth])
-            accuracy = jnp.maximum(jnp.minimum(accuracy / growth**4, most(penalties)), _LEAST_ACCURACY)
-            z = z if self.inner == "lu" else solve(z, accuracy, attempt)
+            if self.inner != "lu":
+                accuracy = jnp.maximum(jnp.minimum(accuracy / growth**4, most(penalties)), _LEAST_ACCURACY)
+                z = solve(z, accuracy, attempt)
             return z, penalties, accuracy, attempt + 1
 
         start = jnp.linalg.solve(system.matrix, system.right) if self.inner == "lu" else jnp.zeros_like(system.right)
@@ -254,8 +265,8 @@ def _system(problem: Scaled, x: PyTree, multipliers: Array, slope: Array, violat
     jacobian, hessian = problem.jacobian(x), problem.lagrangian_hessian(x, multipliers)
     m, n = jacobian.shape
     tangent = jnp.linalg.qr(jacobian.T, mode="complete")[0][:, m:]
-    lowest = jnp.linalg.eigvalsh(tangent.T @ hessian @ tangent)[0] if n > m else jnp.asarray(jnp.inf, slope.dtype)
-    is_convex = lowest >= _LEAST_CURVATURE
+    above = tangent.T @ hessian @ tangent - _LEAST_CURVATURE * jnp.eye(n - m, dtype=slope.dtype)
+    is_convex = jnp.all(jnp.isfinite(jnp.linalg.cholesky(above)))  # only a positive matrix has this factor
     shift = jnp.where(is_convex, 0, _SHIFTED_CURVATURE + jnp.linalg.norm(hessian))
     positive = hessian + shift * jnp.eye(n, dtype=slope.dtype)
     matrix = jnp.block([[positive, jacobian.T], [jacobian, jnp.zeros((m, m), slope.dtype)]])
@@ -263,7 +274,8 @@ def _system(problem: Scaled, x: PyTree, multipliers: Array, slope: Array, violat
     hardness = 20 * jnp.maximum(jnp.linalg.norm(positive, 2) ** 2, 1)
     hardness = hardness / (jnp.minimum(independence, 1) * _SHIFTED_CURVATURE)
     size = jnp.maximum(jnp.maximum(jnp.linalg.norm(jacobian, 2), jnp.linalg.norm(hessian, 2)), 1)
-    return System(matrix, -jnp.concatenate([slope, violation]), hessian, jacobian, independence, hardness, size)
+    right = -jnp.concatenate([slope, violation])
+    return System(matrix, right, hessian, jacobian, is_convex, independence, hardness, size)
 
 
 def _merit(seen: tuple[Array, Array, Array], multipliers: Array, penalties: Array) -> Array:

@@ -89,7 +89,8 @@ def minimize(
     - `lower`, `upper`: bounds: a number for all coordinates, or a pytree like `x0`, in which leaves may be missing.
       Only the default solver takes them, and `fixed` and `starts`.
     - `constraints`: a function `c(x, *args)` whose results should all be 0; or SciPy's `LinearConstraint` or
-      `NonlinearConstraint`; or a list of these.
+      `NonlinearConstraint`; or a list of these. Equations alone go to `constrained.exact_augmented_lagrangian` first;
+      all else, and what that does not solve, to an interior-point method.
     - `fixed`: what stays as it is in `x0`: flags in a pytree like `x0`, such as `{"c": True}`.
     - `starts`: further starts: a pytree like `x0` with one more leading axis. All run in one compiled `sweep`; the
       solution is the lowest minimum, and `minima` has the certificates of all that were found, up to 10.
@@ -170,7 +171,10 @@ def _solved(
     clock = time.perf_counter()
 
     def run(start: PyTree, checkpoint: Checkpoint | str | Path | None = None) -> Solution:
-        found = loop.minimize(problem, start, chosen, steps=limit, checkpoint=checkpoint, **given)
+        first = _first(problem, chosen, in_one_run=is_transformed() or checkpoint is not None)
+        found = loop.minimize(problem, start, first, steps=limit, checkpoint=checkpoint, **given)
+        if _has_given_up(first, found):
+            found = _joined(found, loop.minimize(problem, start, chosen, steps=limit - int(found.steps), **given))
         return found if is_traced(found.status.code) else _certified(problem, found, chosen, limit, given)
 
     if starts is None:
@@ -188,6 +192,20 @@ def _solved(
         found = dataclasses.replace(found, uncertainty=uncertain)
     found = dataclasses.replace(found, seconds=time.perf_counter() - clock)
     return found.raise_for_status() if throw else found
+
+
+def _first(problem: Any, chosen: Default, *, in_one_run: bool) -> Solver:
+    """The solver that a run begins with: for equations alone their own."""
+    if not isinstance(problem, Constrained) or problem.inequalities or chosen.lower is not None:
+        return chosen
+    from .equations import Equations  # it loads a room
+
+    return Equations(falls_back=in_one_run)
+
+
+def _has_given_up(first: Any, found: Solution) -> bool:
+    """Whether the solver of equations has ended the run and left the problem to the other method."""
+    return not isinstance(first, Default) and not first.falls_back and bool(found.state.has_failed)
 
 
 def _certified(problem: Any, found: Solution, solver: Default, limit: int, given: Mapping[str, Any]) -> Solution:
@@ -270,7 +288,7 @@ def _ends(
     found = sweep(
         problem,
         lambda _: rebuild(_within(trees.cast_like(next(lanes), point), solver)),
-        solver,
+        _first(problem, solver, in_one_run=True),
         range(count + 1),
         steps=min(limit, _SEARCH_STEPS),
         record=(),

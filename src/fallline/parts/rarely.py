@@ -34,13 +34,17 @@ def rarely(is_needed: Bool[Array, ""], costly: Callable[..., _Result], usual: _R
         def for_all(a: Array, is_batched: bool) -> Array:
             return jnp.asarray(a) if is_batched else jnp.broadcast_to(a, (size, *jnp.shape(a)))
 
-        waiting, usual, arguments = jax.tree.map(for_all, given, tuple(batched))
+        waiting, usual = jax.tree.map(for_all, given[:2], tuple(batched[:2]))
+
+        def of_member(i: Array) -> Any:
+            """Arguments that all members share, such as data, are not copied."""
+            return traced_once(*jax.tree.map(lambda a, own: jnp.asarray(a)[i] if own else a, given[2], batched[2]))
 
         def serve(now: tuple[Array, Any]) -> tuple[Array, Any]:
             waiting, results = now
             # Free places of the last turn repeat a member that waits.
             some = jnp.flatnonzero(waiting, size=-(-size // _TURNS), fill_value=jnp.argmax(waiting))
-            found = jax.vmap(traced_once)(*jax.tree.map(lambda a: a[some], arguments))
+            found = jax.vmap(of_member)(some)
             return waiting.at[some].set(False), jax.tree.map(lambda old, new: old.at[some].set(new), results, found)
 
         results = jax.lax.while_loop(lambda now: jnp.any(now[0]), serve, (waiting, usual))[1] if size else usual
