@@ -17,14 +17,13 @@ from jaxtyping import Array, Bool, Float, Int, PyTree
 
 from ..constrained.exact_augmented_lagrangian import AugmentedLagrangianState, System, exact_augmented_lagrangian
 from ..core import trees
-from ..core.calls import Calls, strong
+from ..core.calls import Calls
 from ..core.chunk import choose
 from ..core.constrained import Constrained
 from ..core.problem import Problem
-from ..core.program import Static
 from ..core.solver import Solver, State, begin
 from ..core.stopping import StoppingRule
-from ..parts.rarely import rarely
+from ..parts.rarely import step_where
 from .interior_point import InteriorPoint, InteriorPointState
 
 __all__ = ["Equations"]
@@ -89,11 +88,9 @@ class Equations(Solver):
         if not self.falls_back:
             state = _first_step(problem, state)
             return dataclasses.replace(state, done=state.done | state.has_failed)
-        data, static = Static.split(problem)
-        # In a batch each member pays for its own method only, and for none when it is done.
         is_first, is_second = ~state.has_failed & ~state.done, state.has_failed & ~state.done
-        state = rarely(is_first, lambda data, state: _first_step(static.join(data), state), state, data, state)
-        return rarely(is_second, lambda data, state: _second_step(static.join(data), state), state, data, state)
+        state = step_where(is_first, _first_step, state, problem)
+        return step_where(is_second, _second_step, state, problem)
 
 
 def _first_step(problem: Constrained, state: EquationsState) -> EquationsState:
@@ -120,7 +117,7 @@ def _is_solved(after: AugmentedLagrangianState, system: System, residual: Array,
 
 def _second_step(problem: Constrained, state: EquationsState) -> EquationsState:
     assert state.second is not None
-    second = InteriorPoint().step(problem, state.second, key=None)
+    second = InteriorPoint().advance(problem, state.second)
     return _moved(state, second=second, **_shown(second))
 
 
@@ -132,4 +129,4 @@ def _moved(state: EquationsState, **changes: Any) -> EquationsState:
     """The state with these changes, and with the oracle calls of both methods."""
     after = dataclasses.replace(state, **changes)
     calls = after.first.calls + (Calls() if after.second is None else after.second.calls)
-    return trees.cast_like(dataclasses.replace(after, calls=strong(calls)), state)
+    return dataclasses.replace(after, calls=calls)

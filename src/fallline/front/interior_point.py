@@ -38,7 +38,7 @@ from ..core.errors import InputError
 from ..core.problem import Problem
 from ..core.solver import Solver, State
 from ..core.stopping import StoppingRule
-from ..parts.rarely import rarely
+from ..parts.rarely import rarely, step_where
 from ..parts.trust_region import boundary_step, next_radius
 
 __all__ = ["InteriorPoint"]
@@ -212,6 +212,10 @@ class InteriorPoint(Solver):
         )
 
     def step(self, problem: Any, state: InteriorPointState, *, key: Array | None) -> InteriorPointState:
+        return step_where(~state.done, InteriorPoint.advance, state, self, problem)
+
+    def advance(self, problem: Constrained, state: InteriorPointState) -> InteriorPointState:
+        """One step."""
         here, barrier, n = state.here, state.barrier, trees.flat_size(state.x)
         eps = jnp.finfo(here.place.dtype).eps
         low, high = self.bounds(problem, trees.flatten(state.x))
@@ -234,7 +238,7 @@ class InteriorPoint(Solver):
             return merit(place, value, violation), violation
 
         model = self._model(problem, state, distances(here.place), free)
-        step = _newton(model, state.radius, state.done)
+        step = _newton(model, state.radius)
         # Not beyond the bounds, and not quite to them.
         change, room = step.change / model.scale, distances(here.place)
         near = jnp.minimum(_FARTHEST, 0.1 * jnp.sqrt(barrier / jnp.where(barrier > 0, state.first_barrier, 1)))
@@ -341,12 +345,12 @@ def _inside(place: Array, low: Array, high: Array, lengths: Array) -> Array:
     return jnp.where(low < high, jnp.clip(place, low + gap, high - gap), low)
 
 
-def _newton(model: Model, radius: Array, is_over: Array) -> Step:
+def _newton(model: Model, radius: Array) -> Step:
     """The step that removes the violation and minimizes the model along the constraints, within the radius.
 
     Where the model is convex along the constraints, two Cholesky factors give its minimum, and the step goes there as
     far as the radius allows. Elsewhere eigenvectors lead to the minimum within the radius. In a batch only those
-    problems compute them that need them; those whose run `is_over` do not.
+    problems compute them that need them.
     """
     hessian, jacobian, slopes, violation = model[:4]
     factor = jax.scipy.linalg.cho_factor(hessian + jacobian.T @ jacobian, lower=True)
@@ -359,7 +363,7 @@ def _newton(model: Model, radius: Array, is_over: Array) -> Step:
     change = change * jnp.minimum(1, radius / jnp.where(length > 0, length, 1))
     exists = jnp.isfinite(length) & jnp.all(jnp.isfinite(back))  # both factors do
     quick = Step(change, shifted - violation, back, radius, length > radius)
-    return rarely(~exists & ~is_over, _within, quick, model, radius)
+    return rarely(~exists, _within, quick, model, radius)
 
 
 def _within(model: Model, radius: Array) -> Step:

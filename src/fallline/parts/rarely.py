@@ -10,7 +10,10 @@ import jax.numpy as jnp
 from jax.custom_batching import custom_vmap
 from jaxtyping import Array, Bool, PyTree
 
-__all__ = ["rarely"]
+from ..core import trees
+from ..core.program import Static
+
+__all__ = ["rarely", "step_where"]
 
 _Result = TypeVar("_Result")
 
@@ -51,3 +54,16 @@ def rarely(is_needed: Bool[Array, ""], costly: Callable[..., _Result], usual: _R
         return results, jax.tree.map(lambda _: True, results)
 
     return one(is_needed, usual, arguments)
+
+
+def step_where(is_needed: Bool[Array, ""], step: Callable[..., _Result], state: _Result, *parts: Any) -> _Result:
+    """`step(*parts, state)` where it is needed, and the state elsewhere. `parts` may be problems and solvers.
+
+    A loop under `vmap` goes on with all members until the last is done. With this, a member pays for its own steps.
+    """
+    data, static = Static.split(parts)
+
+    def stepped(data: list[Any], state: Any) -> Any:
+        return trees.cast_like(step(*static.join(data), state), state)
+
+    return rarely(is_needed, stepped, state, data, state)
