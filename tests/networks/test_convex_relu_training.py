@@ -131,3 +131,8 @@ def test_the_hinge_reaches_its_bound_on_random_labels():
 def test_errors_name_the_start():
     with pytest.raises(fl.InputError, match="^start: got a network with the operation 'exp'"):
         convex_relu(X, LABELS, jnp.exp)
+
+
+def test_a_search_that_does_not_fit_in_memory_is_refused():
+    with pytest.raises(fl.InputError, match="^patterns: .* of memory"):
+        global_gap([([[1.0]], [0.0]), ([[1.0]], [0.0])], [[1.0], [2.0]], [1.0, 0.0], patterns=10**14)

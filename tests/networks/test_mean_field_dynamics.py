@@ -164,3 +164,15 @@ def test_a_constant_column_gets_no_weight():
     rows = np.column_stack([np.arange(12), np.full(12, 0.7)]).astype(np.float32)
     found = unit_potential([(jnp.ones((2, 2)), None), (jnp.zeros((1, 2)), None)], rows, np.maximum(rows[:, 0] - 5, 0))
     assert found.weights[1] == 0 and found.gain > 0.99
+
+
+def test_a_unit_is_found_in_the_difference_of_two_similar_columns():
+    model, x = without_first(TEACHER), X[:, :1] + 0.003 * X
+    assert unit_potential(model, x, outputs(model, x) + np.maximum(X[:, 2:], 0)).gain > 0.99
+
+
+@pytest.mark.parametrize(("across", "up"), [(1e-25, 1), (1, 1e-25), (1, 1e20)])
+def test_data_whose_squares_leave_the_range_of_32_bits(across, up):
+    y = np.maximum(X[:, [0, 0]], 0)
+    found = unit_potential(jax.tree.map(np.zeros_like, TEACHER), across * X, up * y)
+    assert found.gain > 0.99 and found.error == pytest.approx(np.mean(y**2) / y.var(), rel=1e-3)

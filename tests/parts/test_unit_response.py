@@ -2,6 +2,7 @@
 
 import jax
 import numpy as np
+import pytest
 
 from fallline.parts.unit_response import strongest_unit, unit_response
 from fallline.parts.units import Outgoing, unit_potentials
@@ -25,3 +26,14 @@ def test_the_rate_of_birth_and_death_is_the_response_of_a_unit():
     gradient = jax.grad(lambda c: ((hidden @ c - y) ** 2).sum() / 2)(c)
     expected = 5 * c * unit_response(x, hidden @ c - y, units)
     np.testing.assert_allclose(unit_potentials(c, gradient, Outgoing(0)), expected, rtol=1e-5)
+
+
+@pytest.mark.parametrize(("scale", "shift"), [(1e-3, 0), (1, 100)])
+def test_a_kink_is_found_among_examples_that_are_close_together(x64, scale, shift):
+    # No line responds to these residuals, so that the strongest unit has its kink at an example.
+    rng = np.random.default_rng(0)
+    x, r = np.column_stack([scale * rng.standard_normal(12) + shift, np.ones(12)]), rng.standard_normal(12)
+    r -= x @ np.linalg.lstsq(x, r)[0]
+    every = np.abs(r @ np.maximum(x[:, :1] - x[:, 0], 0)) / np.hypot(1, x[:, 0])
+    _, strength = jax.jit(strongest_unit)(x, r, rng.standard_normal((30, 2)))
+    np.testing.assert_allclose(abs(strength), every.max(), rtol=1e-3)

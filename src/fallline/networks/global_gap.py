@@ -28,6 +28,7 @@ from scipy.linalg import null_space
 from scipy.optimize import nnls
 
 from ..core.errors import check_positive
+from ..core.memory import check_allocation
 from ..core.setup import check_key
 from ..parts.activation_patterns import count_patterns, list_patterns
 from ..parts.bounded_quadratic import bounded_quadratic
@@ -111,6 +112,7 @@ def global_gap(
     listed = patterns == "all" or (patterns == "auto" and count_patterns(columns) <= _MOST)
     every = list_patterns(columns, _MOST) if listed else None
     starts = _STARTS if isinstance(patterns, str) else int(patterns)
+    check_allocation("patterns", starts, 32.0 * starts * sum(columns.shape), "search from fewer units")
     with jax.enable_x64(True):
         return find_gap(network, rows, targets, float(penalty), loss, every, starts, np.random.default_rng(seed))
 

@@ -120,17 +120,24 @@ def _search(layers: DenseNetwork, rows: Array, targets: Array, key: Array) -> tu
     potentials = unit_potentials(layers.weights[-1], slopes, Outgoing(1))
 
     # The search sees inputs of mean 0 and variance 1, and residuals of norm 1, whatever their units are.
-    size = jnp.linalg.norm(residuals)
+    size = _norm(residuals)
     relative = residuals / jnp.where(size > 0, size, 1)
-    center, spread = jnp.mean(before, 0), jnp.std(before, 0)
+    center = jnp.mean(before, 0)
+    spread = jax.vmap(_norm, 1)(before - center) / len(rows) ** 0.5
     spread = jnp.where(jnp.ptp(before, 0) > 0, spread, jnp.inf)  # a constant input gets the weight 0
     inputs = jnp.column_stack([(before - center) / spread, jnp.ones(len(rows))])
     starts = jax.random.normal(key, (_STARTS, inputs.shape[1]), inputs.dtype)
-    unit = best_unit(lambda units: _gains(inputs, relative, units)[0], starts)
+    unit = best_unit(lambda units: _gains(inputs, relative, units)[0], inputs, starts)
     (gain,), (outgoing,) = _gains(inputs, relative, unit[None])
     weights = unit[:-1] / spread
-    error = jnp.where(size > 0, size**2 / jnp.sum((targets - jnp.mean(targets, 0)) ** 2), 0)
+    error = jnp.where(size > 0, (size / _norm(targets - jnp.mean(targets, 0))) ** 2, 0)
     return gain, error, weights, unit[-1] - weights @ center, size * outgoing, potentials
+
+
+def _norm(array: Array) -> Array:
+    """The Euclidean norm, also of numbers whose squares overflow or underflow."""
+    largest = jnp.max(jnp.abs(array))
+    return largest * jnp.linalg.norm(array / jnp.where(largest > 0, largest, 1))
 
 
 def _gains(inputs: Array, residuals: Array, units: Array) -> tuple[Float[Array, " m"], Float[Array, "m outputs"]]:
