@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from flax import nnx
 from scipy.ndimage import correlate
 
 from fallline import InputError
@@ -124,3 +125,15 @@ def test_the_layout_of_an_equinox_layer_is_found():
     layer, update = eqx.nn.Conv2d(5, 2, 1, key=jax.random.key(0)), project_conv_norm(0.1, (2, 2), every=1)
     change, _ = update.update(jax.tree.map(jnp.zeros_like, layer), update.init(layer), layer)
     assert np.linalg.norm((layer.weight + change.weight)[..., 0, 0], 2) == pytest.approx(0.1, rel=1e-4)
+
+
+def test_spectral_normalization_leaves_a_layer_whose_norm_is_three():
+    # Nine equal weights have the norm 1 as a matrix if each is 1/3. They triple a constant map.
+    key, ones = jax.random.key(0), jnp.ones((1, 8, 8))
+    conv = eqx.nn.Conv2d(1, 1, 3, use_bias=False, key=key)
+    conv = eqx.tree_at(lambda a: a.weight, conv, jnp.ones((1, 1, 3, 3)))
+    normalized, state = eqx.nn.make_with_state(eqx.nn.SpectralNorm)(conv, "weight", key=key)
+    np.testing.assert_allclose(normalized(ones, state)[0], 3, rtol=1e-5)
+    conv = nnx.Conv(1, 1, (3, 3), padding="CIRCULAR", kernel_init=nnx.initializers.ones, rngs=nnx.Rngs(0))
+    np.testing.assert_allclose(nnx.SpectralNorm(conv, rngs=nnx.Rngs(0))(ones[..., None]), 3, rtol=1e-5)
+    np.testing.assert_allclose(conv_singular_values(jnp.ones((3, 3, 1, 1)) / 3, (8, 8))[0], 3, rtol=1e-5)
