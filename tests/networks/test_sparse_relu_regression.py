@@ -5,6 +5,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from flax import nnx
 
 import fallline as fl
 from fallline.networks import architecture, composition_rate, hat_network, product_network, sparse_relu
@@ -70,3 +71,41 @@ def test_the_rate_says_how_many_weights_are_tried():
     fit = sparse_relu(X, np.abs(X[:, 0]), start=architecture(200, [1], [1]), starts=1, steps=1000)
     assert [count for count, _ in fit.tried] == [31, 62, 124, 248]  # 200^(1/3) ln 200 = 30.98
     assert fit.nonzeros <= 248 and fit.error < 0.02
+
+
+def small_fit(x, y):
+    return sparse_relu(x, y, start=eqx.nn.MLP(4, 1, 12, 1, key=jax.random.key(0)), nonzeros=60, steps=800)
+
+
+def test_an_exact_start_stays_exact_although_it_needs_weights_above_one():
+    first, last = nnx.Linear(4, 12, rngs=nnx.Rngs(0)), nnx.Linear(12, 1, rngs=nnx.Rngs(0))
+    first.kernel[...] = jnp.zeros((4, 12)).at[0, :2].set(jnp.array([1.0, -1.0]))
+    last.kernel[...] = jnp.zeros((12, 1)).at[:2].set(1.0)
+    fit = sparse_relu(X, np.abs(X[:, 0]), start=nnx.Sequential(first, nnx.relu, last), nonzeros=7, steps=800)
+    assert isinstance(fit.model, nnx.Sequential) and fit.error < 1e-4
+    np.testing.assert_allclose(fit.model(np.float32(X))[:, 0], np.abs(X[:, 0]), atol=1e-2)
+
+
+def test_a_constant_column_gets_no_weights():
+    fit = small_fit(X * [1, 1, 1, 0] + [0, 0, 0, 1e9], X[:, 1])
+    assert fit.error < 0.01 and not np.any(fit.model.layers[0].weight[:, 3])
+
+
+def test_targets_that_are_equal_or_nearly_all_equal():
+    np.testing.assert_allclose(small_fit(X, np.full(200, 1e-9)).predict(X), 1e-9, rtol=1e-6)
+    assert "no better than the mean" in str(small_fit(X, np.eye(200)[0]))
+
+
+def test_what_the_precision_or_the_memory_cannot_hold_is_refused():
+    half = eqx.nn.MLP(4, 1, 12, 1, dtype=jnp.float16, key=jax.random.key(0))
+    for changed, words in [
+        ({"y": X[:, 0] + 1e8}, "^y: .* subtract their mean"),
+        ({"y": X[:, 0] * 1e40}, "^y: "),
+        ({"X": X + [0, 1e9, 0, 0]}, "^X: .* in column 1"),
+        ({"start": half}, "^start: .* fewer than 32 bits"),
+        ({"start": architecture(10**8, [20], [1])}, "^start: .* of memory"),
+    ]:
+        with pytest.raises(fl.InputError, match=words):
+            sparse_relu(**{"X": X, "y": X[:, 0], **changed})
+    with pytest.raises(fl.InputError, match="^inputs: got 0.1"):
+        architecture(100, [0.1], [0.1])

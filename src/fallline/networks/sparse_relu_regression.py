@@ -22,6 +22,7 @@ that are compositions, where φ_n does not depend on the number of inputs, only 
 
 Departures: columns are scaled to [0, 1] and targets to variance 1 first, since weights within ±1 limit what the network
 can reach. The returned model has this undone. The depth of `architecture` is for proofs: two hidden layers are taken.
+A trained network that needs larger weights is scaled down to ±1, and keeps a fixed factor behind its output.
 
 Use it where few inputs matter and there are some thousand examples at most. Try kernel ridge regression too: it is
 often better for smooth functions.
@@ -36,6 +37,7 @@ import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+import equinox as eqx
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -44,7 +46,8 @@ from jaxtyping import Array, Float
 
 from ..core import trees
 from ..core.errors import InputError, check_count
-from ..core.inputs import as_floats
+from ..core.inputs import as_float64
+from ..core.memory import check_allocation
 from ..core.setup import check_key
 from ..parts.dense import DenseNetwork, as_network, dense_network, model_named
 from ..parts.generators import generator
@@ -57,6 +60,7 @@ _WIDTH = 40  # of the two hidden layers
 _CONSTANTS = (1, 2, 4, 8)  # the theorem leaves the factor of its number of weights open: these are tried
 _SHARES = (1.0, 0.3, 0.1, 0.05)  # of the weights, tried where `nonzeros` is not given
 _RATE = 5e-3
+_LEVELS = 100  # numbers of the run's precision that must lie within the range of a column
 _ROWS = 512  # examples in a step
 _EVERY = 10  # steps between two choices of the weights that are kept
 
@@ -82,6 +86,8 @@ def composition_rate(examples: int, inputs: Sequence[float], smoothness: Sequenc
     used, exponents = _positive("inputs", inputs), _positive("smoothness", smoothness)
     if len(used) != len(exponents):
         raise InputError("smoothness", f"{len(exponents)} numbers", f"one for each of the {len(used)} functions")
+    if min(used) < 1:
+        raise InputError("inputs", f"{min(used):g}", "at least 1 variable for each function")
     effective = [b * math.prod(min(later, 1) for later in exponents[i + 1 :]) for i, b in enumerate(exponents)]
     return max(examples ** (-2 * b / (2 * b + t)) for b, t in zip(effective, used, strict=True))
 
@@ -100,7 +106,7 @@ def architecture(examples: int, inputs: Sequence[float], smoothness: Sequence[fl
 
 
 def _positive(name: str, values: Any) -> list[float]:
-    array = np.asarray(as_floats(name, values, "a list of positive numbers", ndim=1), np.float64)
+    array = as_float64(name, values, "a list of positive numbers", ndim=1)
     if array.min() <= 0:
         raise InputError(name, f"{array.min():g}", "positive numbers")
     return array.tolist()
@@ -113,7 +119,8 @@ class SparseRegression:
     `model`: in the units of the data; `nonzeros`: how many of the `weights`, biases among them, the training has left
     (the change of units makes some biases of the first layer nonzero again); `bound`: F, the largest |y|;
     `error`: the mean squared error on the fifth of the examples that was held out, relative to the variance there;
-    `tried`: for each number of nonzero weights the least such error.
+    `tried`: for each number of nonzero weights the least such error. These errors are too small if the start was
+    trained on the same examples.
     """
 
     model: Any
@@ -126,7 +133,7 @@ class SparseRegression:
 
     def predict(self, X: Any) -> Float[np.ndarray, " n"]:
         """The model's predictions for the rows of X, cut to ±F."""
-        rows = as_floats("X", X, "an array with one example in each row", ndim=2)
+        rows = as_float64("X", X, "an array with one example in each row", ndim=2)
         if rows.shape[1] != (d := self.network.weights[0].shape[1]):
             raise InputError("X", trees.describe(rows), f"{d} columns")
         return np.clip(np.asarray(self.network(jnp.asarray(rows)))[:, 0], -self.bound, self.bound)
@@ -148,71 +155,95 @@ def sparse_relu(
     - `start`: a network to begin with, which says how many layers and units there are: an Equinox or Flax NNX model, or
       a list of `(weights, bias)`. One that fits no better than the mean only gives its sizes. By default two hidden
       layers of 40 units. Or what `architecture` returns: then the layers have at least its width, and 1, 2, 4 and 8
-      times its nonzero weights are tried.
+      times its nonzero weights are tried. The time grows with the square of that width.
     - `nonzeros`: s. By default 100, 30, 10 and 5% of the weights are tried on a fifth of the examples.
     - `starts`: trainings for each s, from different weights; `steps` of each.
     - `key`: a key of `jax.random`, or a seed.
 
-    **Raises:** `InputError` for data that do not fit, and a network of another form.
+    **Raises:** `InputError` for data that do not fit or whose differences are lost in JAX's precision, for a network of
+    another form, and for networks too large for the memory.
     """
-    rows = np.asarray(as_floats("X", X, "an array with one example in each row", ndim=2), np.float64)
-    values = np.asarray(as_floats("y", y, "a number for each example", ndim=1), np.float64)
+    rows = as_float64("X", X, "an array with one example in each row", ndim=2)
+    values = as_float64("y", y, "a number for each example", ndim=1)
     if len(values) != len(rows) or len(rows) < 5:
         raise InputError("y", trees.describe(values), f"one number for each of the {len(rows)} rows of X, at least 5")
     check_count("starts", starts, 1)
     check_count("steps", steps, 1)
+    starts, steps = int(starts), int(steps)
+    _check_resolved("X", rows)
+    _check_resolved("y", values[:, None])
     rule = start if isinstance(start, Architecture) else None
+    if rule:
+        check_count("start.width", rule.width, 1)
+        check_count("start.nonzeros", rule.nonzeros, 1)
     given = None if start is None or rule else _given(start, rows)
-    width = max(_WIDTH, rule.width) if rule else _WIDTH
-    low, mean = rows.min(0), values.mean()
-    span, deviation = np.ptp(rows, axis=0), values.std()
-    span, deviation = np.where(span > 0, span, 1), deviation if deviation > 0 else 1.0
-    keys = jax.random.split(check_key(key, "sparse_relu"), starts + 1)
+    width = max(_WIDTH, int(rule.width)) if rule else _WIDTH
     sizes = (rows.shape[1], width, width, 1) if given is None else _sizes(given)
-    networks = [_random(k, sizes) for k in keys[1:]]
-    if given is not None:
-        network = _in_units(given, span, low, 1 / deviation, -mean / deviation)
-        if (
-            np.mean((np.asarray(network(jnp.asarray((rows - low) / span)))[:, 0] - (values - mean) / deviation) ** 2)
-            < 1
-        ):
-            networks[0] = jax.tree.map(lambda a: jnp.clip(a, -1, 1), _balanced(network))
-    total = trees.flat_size(networks[0])
+    total = sum((a + 1) * b for a, b in itertools.pairwise(sizes))
     if nonzeros is not None:
         check_count("nonzeros", nonzeros, 1)
         if nonzeros > total:
             raise InputError("nonzeros", nonzeros, f"at most {total}, the number of weights")
     wanted = [c * rule.nonzeros for c in _CONSTANTS] if rule else [round(share * total) for share in _SHARES]
     counts = sorted({min(max(1, count), total) for count in wanted}) if nonzeros is None else [nonzeros]
+    needed = 32.0 * total * len(counts)  # weights, gradients, moments and their copies
+    check_allocation("start", f"a network of {total:,} weights", needed, "take a narrower one")
+    check_allocation("starts", starts, needed * starts, "take fewer")
+
+    low, span, mean = rows.min(0), np.ptp(rows, axis=0), values.mean()
+    shrink = 1 / np.where(span > 0, span, np.inf)  # a constant column gets no weights
+    deviation = values.std() if np.ptp(values) else 0.0
+    inputs, targets = (rows - low) * shrink, (values - mean) / (deviation or np.inf)
+    keys = jax.random.split(check_key(key, "sparse_relu"), starts + 1)
+    networks, factors = [_in_units(_random(k, sizes), span > 0, 0 * low, 1, 0) for k in keys[1:]], np.ones(starts)
+    if given is not None and deviation:
+        network = _in_units(given, span, low, 1 / deviation, -mean / deviation)
+        if np.mean((np.asarray(network(jnp.asarray(inputs)))[:, 0] - targets) ** 2) < 1:
+            networks[0], factors[0] = _within_one(_balanced(network))
 
     order = generator(keys[0], "sparse_relu").permutation(len(rows))
     held, used = np.split(order, [len(rows) // 5])
-    inputs, targets = (rows - low) / span, (values - mean) / deviation
     many = jax.tree.map(lambda *a: jnp.stack(a), *(network for _ in counts for network in networks))
-    data = (jnp.asarray(a[used], jnp.asarray(networks[0].weights[0]).dtype) for a in (inputs, targets))
-    trained = _train(many, jnp.repeat(jnp.asarray(counts), starts), *data, keys[0], jnp.asarray(steps))
+    kept, factors = np.repeat(counts, starts), np.tile(factors, len(counts))
+    trained = _train(many, *map(jnp.asarray, (kept, factors, inputs[used], targets[used])), keys[0], jnp.asarray(steps))
+    # Held-out targets that are all equal have no variance: then the error of the mean of all is the measure.
+    variance = np.var(values[held]) if np.ptp(values[held]) else (values[held[0]] - mean) ** 2 or deviation**2
     bound = float(np.max(np.abs(values)))
     found = []
-    for i, count in enumerate(np.repeat(counts, starts).tolist()):
+    for i, count in enumerate(kept.tolist()):
         network = jax.tree.map(lambda a, i=i: a[i], trained)
         left = sum(int(np.count_nonzero(leaf)) for leaf in jax.tree.leaves(network))
-        network = _in_units(network, 1 / span, -low / span, deviation, mean)
+        network = _in_units(network, shrink, -low * shrink, factors[i] * deviation, mean)
         missed = np.clip(np.asarray(network(jnp.asarray(rows[held])))[:, 0], -bound, bound) - values[held]
-        found.append((float(np.mean(missed**2) / (np.var(values[held]) or deviation**2)), count, left, network))
+        found.append((float(np.mean(missed**2) / variance) if deviation else 0.0, count, left, network))
     error, _, left, network = min(found, key=lambda one: one[0])
     tried = tuple((count, min(e for e, c, *_ in found if c == count)) for count in counts)
     model = network if start is None or isinstance(start, list | tuple) else with_layers(start, rows[0], network)
     return SparseRegression(model, left, total, bound, error, tried, network)
 
 
+def _check_resolved(name: str, columns: np.ndarray) -> None:
+    """Refuse columns that a network in the units of the data cannot work with."""
+    limits = np.finfo(jax.dtypes.canonicalize_dtype(float))
+    most = float(limits.max) ** 0.9 if limits.bits == 32 else 1e150  # squares are taken in 64 bits
+    sizes, spans = np.abs(columns).max(0), np.ptp(columns, axis=0)
+    lost = (sizes > most) | ((spans > 0) & (spans < np.maximum(_LEVELS * limits.eps * sizes, 1 / most)))
+    if lost.any():
+        j = int(np.argmax(lost))
+        got = f"numbers of size {sizes[j]:.3g} that differ by {spans[j]:.3g}" + f" in column {j}" * (len(lost) > 1)
+        raise InputError(name, got, f"numbers that {limits.bits} bits tell apart: subtract their mean and scale them")
+
+
 @jax.jit
-def _train(many: Any, kept: Array, inputs: Array, targets: Array, key: Array, steps: Array) -> DenseNetwork:
+def _train(
+    many: Any, kept: Array, factors: Array, inputs: Array, targets: Array, key: Array, steps: Array
+) -> DenseNetwork:
     """All trainings at once: Adam, clipping to [−1, 1], and every few steps the choice of the largest weights."""
     update = optax.scale_by_adam()
     total = trees.flat_size(jax.tree.map(lambda a: a[0], many))
 
-    def loss(network: DenseNetwork, rows: Array) -> Array:
-        return jnp.mean((network(inputs[rows])[:, 0] - targets[rows]) ** 2)
+    def loss(network: DenseNetwork, factor: Array, rows: Array) -> Array:
+        return jnp.mean((factor * network(inputs[rows])[:, 0] - targets[rows]) ** 2)
 
     def sparse(network: Any, count: Array, t: Array) -> Any:
         left = count + (total - count) * (1 - jnp.minimum(1, 2 * t / steps)) ** 3
@@ -223,7 +254,7 @@ def _train(many: Any, kept: Array, inputs: Array, targets: Array, key: Array, st
     def step(t: Array, carry: tuple[Any, Any]) -> tuple[Any, Any]:
         drawn = jax.random.randint(jax.random.fold_in(key, t), (_ROWS,), 0, len(inputs))
         rows = jnp.arange(len(inputs)) if len(inputs) <= _ROWS else drawn
-        slopes = jax.vmap(jax.grad(loss), (0, None))(carry[0], rows)
+        slopes = jax.vmap(jax.grad(loss), (0, 0, None))(carry[0], factors, rows)
         changes, state = jax.vmap(update.update)(slopes, carry[1])
         rate = _RATE * (1 + jnp.cos(jnp.pi * t / steps)) / 2
         moved = jax.tree.map(lambda a, u: jnp.clip(a - rate * u, -1, 1), carry[0], changes)
@@ -254,7 +285,9 @@ def _given(start: Any, rows: np.ndarray) -> DenseNetwork:
         raise InputError("start", f"{len(network.weights[-1])} outputs, {network.activations}", "ReLUs and one output")
     if not is_list and not all(has_biases(start, example)):
         raise InputError("start", "a layer without a bias", "biases in all layers")
-    return network
+    if not is_list and any(eqx.is_inexact_array(a) and a.dtype.itemsize < 4 for a in jax.tree.leaves(start)):
+        raise InputError("start", "weights of fewer than 32 bits", "float32 or float64")
+    return jax.tree.map(lambda a: a.astype(example.dtype), network)
 
 
 def _sizes(network: DenseNetwork) -> tuple[int, ...]:
@@ -267,10 +300,21 @@ def _balanced(network: DenseNetwork) -> DenseNetwork:
     for i in range(len(weights) - 1):
         into = jnp.maximum(jnp.max(jnp.abs(weights[i]), axis=1), jnp.abs(biases[i]))
         out = jnp.max(jnp.abs(weights[i + 1]), axis=0)
-        factor = jnp.sqrt(jnp.where((into > 0) & (out > 0), out / into, 1))
+        idle = jnp.maximum(out, 1) / jnp.maximum(into, 1)  # a unit that does nothing gets weights within ±1
+        factor = jnp.where((into > 0) & (out > 0), jnp.sqrt(out / into), idle)
         weights[i], biases[i] = factor[:, None] * weights[i], factor * biases[i]
         weights[i + 1] = weights[i + 1] / factor
     return DenseNetwork(tuple(weights), tuple(biases), network.activations)
+
+
+def _within_one(network: DenseNetwork) -> tuple[DenseNetwork, float]:
+    """A network with weights and biases within ±1, and the factor that makes it the given function."""
+    layers, factor = [], 1.0
+    for weights, bias in zip(network.weights, jax.tree.leaves(network.biases), strict=True):
+        largest = max(1.0, float(np.abs(weights).max()), float(np.abs(bias).max()) / factor)
+        factor *= largest
+        layers.append((weights / largest, bias / factor))
+    return dense_network(layers), factor
 
 
 def _in_units(network: DenseNetwork, scale: Any, shift: Any, factor: Any, offset: Any) -> DenseNetwork:
