@@ -72,7 +72,10 @@ def with_ipopt(f, c, x0):
 def main() -> None:
     jax.config.update("jax_enable_x64", True)
     jax.config.update("jax_disable_most_optimizations", True)  # steps count here, not seconds
-    solvers = {"fallline's default": Equations(falls_back=True), "exact_augmented_lagrangian": exact_augmented_lagrangian()}
+    solvers = {
+        "fallline's default": Equations(falls_back=True),
+        "exact_augmented_lagrangian": exact_augmented_lagrangian(),
+    }
     peers = {"IPOPT": with_ipopt} if importlib.util.find_spec("casadi") else {}
     if not peers:
         print("left out: IPOPT needs the package casadi")

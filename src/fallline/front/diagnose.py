@@ -23,45 +23,15 @@ from ..core import trees
 from ..core.errors import InputError, check_count, check_positive
 from ..core.progress import Bar, check_progress, interruptible
 from . import measuring
+from .findings import AS_IT_IS, FASTER, LARGER, SLOWER, Finding, blocking_layer, findings
 from .measuring import Estimate, Stopped, estimate
 from .training import Layer, Run, Training
 
-__all__ = ["Diagnosis", "Finding", "LayerReport", "Trial", "diagnose", "examine"]
-
-# ---- thresholds, with their sources ------------------------------------------------------------------
-# "measured": on planted faults, by `benchmarks/planted_faults.py`.
-DEAD = 0.9  # units of a layer that do not depend on the data (measured)
-KILLED = 0.4  # the same, in a training that goes on: too large steps did it (measured)
-UNEVEN = 30.0  # ratio of the sizes of inputs (LeCun et al., Efficient BackProp, 1998, 4.3: they should be equal)
-HALVED = 0.5  # of the loss: a trial gains more (measured)
-NOISY = 7.0  # noise over slope, squared, from which on the batch is to blame, and not the rate (measured)
-MATTERS = 0.02  # of the loss of a network whose weights are all 0: smaller gains are no fault (measured)
-REGAINED = 0.07  # of the same: a trial gains more where a rate or a batch does harm (measured)
-LINEAR = 4.0  # times as far down with ten times the rate; 10 where the loss is linear in the step
-HEAVY = 0.2  # weight decay as a penalty, as a part of the loss (measured)
-COSTLY = 0.08  # the same, as a part of what a training that has leveled off has gained (measured)
-LOWER = 0.02  # decrease of the loss along the most negative curvature (measured)
+__all__ = ["Diagnosis", "LayerReport", "Trial", "diagnose", "examine"]
 
 _PROBES, _CURVATURE_BATCHES, _SAME = 8, 4, 1e-3
 
-AS_IT_IS, SLOWER, FASTER, LARGER = "as it is", "a tenth of the rate", "ten times the rate", "eight times the batch"
 _TRIALS = {AS_IT_IS: (1.0, 1), SLOWER: (0.1, 1), FASTER: (10.0, 1), LARGER: (1.0, 8)}  # rate, batches in a step
-
-
-@dataclasses.dataclass(frozen=True)
-class Finding:
-    """One thing that is wrong.
-
-    `name`: such as "learning rate too high"; `sentence`: what was measured; `advice`: the next thing to try; `value`
-    and `threshold`: the number that decided, and from where on it does; `source`: where the threshold comes from.
-    """
-
-    name: str
-    sentence: str
-    advice: str
-    value: float
-    threshold: float
-    source: str
 
 
 @dataclasses.dataclass(frozen=True)
@@ -245,7 +215,7 @@ def examine(training: Training, steps: int, eigenvalues: int, seconds: float | N
 
         facts = _examine(training, int(steps), int(eigenvalues), tick)
     found = Diagnosis(**facts, findings=(), seconds=time.perf_counter() - clock)
-    return dataclasses.replace(found, findings=tuple(_findings(found, training)))
+    return dataclasses.replace(found, findings=tuple(findings(found, training)))
 
 
 def _work(training: Training, steps: int) -> int:
@@ -286,7 +256,7 @@ def _examine(training: Training, steps: int, eigenvalues: int, tick: Callable[[]
                 facts["edge"] = measuring.edge(training, response, seen, some, tick)
             if steps:
                 facts["trials"] = _try(training, training.run, steps, _TRIALS, rest, held, tick)
-                if _blocking(Diagnosis(**facts, findings=(), seconds=0)) is not None:
+                if blocking_layer(Diagnosis(**facts, findings=(), seconds=0)) is not None:
                     start = training.begun(measuring.renewed(training, able & ~seen))
                     facts["revived"] = _try(training, start, steps, (AS_IT_IS, SLOWER, LARGER), rest, held, tick)
         spectrum, facts["largest"], facts["smallest"] = measuring.curvature(training, some, held, eigenvalues, tick)
@@ -373,191 +343,3 @@ def _copied(weights: np.ndarray, slopes: np.ndarray) -> int:
 def _equal_to_the_one_before(rows: np.ndarray) -> np.ndarray:
     rows = rows.astype(np.float64)  # the squares of weights that have blown up
     return np.linalg.norm(np.diff(rows, axis=0), axis=1) <= _SAME * np.linalg.norm(rows[1:], axis=1)
-
-
-# ---- the verdict -------------------------------------------------------------------------------------
-
-
-def _findings(found: Diagnosis, training: Training) -> list[Finding]:
-    """What is wrong, causes before their effects."""
-    blocking = _blocking(found)
-    if blocking is not None:  # then the rest says nothing
-        return [*_inputs(found, training), *_dead(found, blocking)]
-    # Decay makes weights small, and so steps large beside them. Steps that do damage make weights and penalty large.
-    layer = _most_dead(found.layers)
-    is_damaged = layer.dead >= KILLED / 2 * layer.units or found.loss.value >= found.uninformed
-    rules = _inputs, _copies, *((_noise, _decay) if is_damaged else (_decay, _noise)), _slow, _curvature
-    return [finding for rule in rules for finding in rule(found, training)]
-
-
-_MEASURED = "measured on planted faults"
-
-
-def _most_dead(layers: Sequence[LayerReport]) -> LayerReport:
-    """The layer with the largest part of dead units: of equal ones the last, since no slope passes through it."""
-    return max(reversed(_weights(layers)), key=lambda layer: layer.dead / max(layer.units, 1))
-
-
-def _weights(layers: Sequence[LayerReport]) -> Sequence[LayerReport]:
-    """The layers without their biases."""
-    return [layer for layer in layers if len(layer.shape) > 1] or layers
-
-
-def _blocking(found: Diagnosis) -> LayerReport | None:
-    """A dead layer, if nothing can be learned past it: no slope is left, or none that depends on the inputs.
-
-    Layers behind a dead one still have slopes, as biases do; then the loss shows that they are of no use.
-    """
-    layer, learns = _most_dead(found.layers), any(layer.learns for layer in _weights(found.layers))
-    is_blind = layer.dead == layer.units and found.loss.value > HALVED * found.uninformed
-    is_dead = layer.dead > 0 and layer.dead >= DEAD * layer.units
-    return layer if is_dead and (found.noise_ratio == np.inf or not learns or is_blind) else None
-
-
-def _dead(found: Diagnosis, layer: LayerReport) -> list[Finding]:
-    said = f"{layer.dead} of {layer.units} units of {layer.name} do not react to the data, and nothing is left to learn"
-    advice = "initialize this layer again, and see how its units came to this: biases, inputs, a learning rate too high"
-    is_killed = found.revived and found.revived[SLOWER].gain.value >= 0  # a larger batch speeds up a sound start too
-    causes = _too_large(found, found.revived, "from new weights, ") if is_killed else []
-    if causes:
-        advice = "initialize this layer again, after the change above"
-    elif found.revived:
-        said += f"; from new weights the loss is {found.revived[AS_IT_IS].loss} after {found.steps} steps"
-        advice = "initialize this layer again: neither rate nor batch kills it, so see its first weights and its inputs"
-    return [*causes, Finding("dead layer", said, advice, layer.dead / layer.units, DEAD, _MEASURED)]
-
-
-def _inputs(_: Diagnosis, training: Training) -> list[Finding]:
-    ratio, said = max(map(_unevenness, *_columns(training.batches)), default=(1.0, ""))  # tokens have no size
-    if ratio < UNEVEN:
-        return []
-    advice = "subtract the mean of each input and divide it by its standard deviation, if the model does not do so"
-    source = "Y. LeCun et al., Efficient BackProp, 1998, section 4.3"
-    return [Finding("badly scaled inputs", said, advice, ratio, UNEVEN, source)]
-
-
-def _columns(batches: list[Any]) -> tuple[list[str], list[np.ndarray]]:
-    """Each floating array of the batches, with its name; none of zeros and ones, which have no unit."""
-    leaves = [jax.tree_util.tree_leaves_with_path(batch) for batch in batches]
-    names = ["batch" + jax.tree_util.keystr(path) for path, _ in leaves[0]]
-    arrays = [np.concatenate([found[i][1] for found in leaves]) for i in range(len(names))]
-    floating = [i for i, a in enumerate(arrays) if np.issubdtype(a.dtype, np.floating) and np.any(a * (a - 1))]
-    return [names[i] for i in floating], [arrays[i] for i in floating]
-
-
-def _unevenness(name: str, array: np.ndarray) -> tuple[float, str]:
-    """How far the sizes of an input are from each other, or all of them from 1; and what to say about it."""
-    if array.ndim == 2:
-        sizes = np.sqrt(np.mean(np.square(array, dtype=np.float64), axis=0))
-        sizes = np.where(sizes > 0, sizes, np.nan)
-        if np.isfinite(sizes).any():
-            largest, usual = int(np.nanargmax(sizes)), float(np.nanmedian(sizes))
-            ratio = float(sizes[largest]) / usual
-            if ratio >= UNEVEN:
-                return ratio, f"{name}[:, {largest}] is {ratio:.3g} times as large as most columns"
-    size = float(np.sqrt(np.mean(np.square(array, dtype=np.float64))))
-    ratio = max(size, 1 / size) if size > 0 else 1.0
-    return ratio, f"{name} has the size {size:.3g} (root mean square)"
-
-
-def _copies(found: Diagnosis, training: Training) -> list[Finding]:
-    both = zip(found.layers, training.layers, strict=True)
-    copied = [layer for layer, place in both if layer.copies and _is_read(place, training.layers)]
-    if not copied:
-        return []
-    layer = copied[0]
-    said = f"{layer.copies} of {layer.units} units of {layer.name} are copies of others, and learn the same"
-    advice = "add a little noise to the weights: copies never separate by themselves"
-    return [Finding("saddle", said, advice, layer.copies, 1, "equal units have equal gradients")]
-
-
-def _is_read(layer: Layer, layers: Sequence[Layer]) -> bool:
-    """Whether others have inputs for its units. Outputs may be equal, such as those of classes without examples."""
-    width = layer.shape[layer.units]
-    inputs = [np.delete(other.shape, other.units) for other in layers if other is not layer and len(other.shape) > 1]
-    return any(np.any(lengths % width == 0) for lengths in inputs)
-
-
-def _curvature(found: Diagnosis, _: Training) -> list[Finding]:
-    fall, least = found.descent, max(LOWER * abs(found.loss.value), MATTERS * found.uninformed)
-    if fall is None or fall.value - 2 * fall.error < least or found.noise_ratio < np.inf:
-        return []  # where a slope is left, the way on is downhill
-    said = f"along one direction of negative curvature the loss falls by {fall}, both ways"
-    advice = "add a little noise to the weights"
-    return [Finding("saddle", said, advice, fall.value, least, _MEASURED)]
-
-
-def _noise(found: Diagnosis, _: Training) -> list[Finding]:
-    if causes := _too_large(found, found.trials):
-        return causes
-    layer = _most_dead(found.layers)
-    if not layer.dead or layer.dead < KILLED * layer.units:
-        return []
-    said = f"{layer.dead} of {layer.units} units of {layer.name} are dead, as steps that are too large leave them"
-    return [_cause(found, said, found.noise_ratio >= NOISY, layer.dead / layer.units, KILLED)]
-
-
-def _too_large(found: Diagnosis, trials: Mapping[str, Trial], prefix: str = "") -> list[Finding]:
-    """Whether smaller steps, or steps with less noise, lead clearly further down."""
-    if not trials:
-        return []
-    gains = {}
-    for name in (SLOWER, LARGER):
-        value, error = trials[name].gain
-        gains[name] = value if value - 2 * error > 0 and value >= MATTERS * found.uninformed else 0.0
-    best, end = max(gains, key=gains.__getitem__), trials[AS_IT_IS].loss
-    least = REGAINED * found.uninformed
-    if abs(found.loss.value) > MATTERS * found.uninformed:  # a loss that is next to 0 doubles by chance
-        least = min(least, HALVED * abs(end.value))
-    if np.isfinite(end.value) and gains[best] <= least:
-        return []
-    diverged = trials[LARGER].loss.value > max(found.uninformed, trials["now"].loss.value)
-    helps = gains[LARGER] > 0 and not diverged
-    is_noise = helps and (not gains[SLOWER] or (found.noise_ratio >= NOISY and (not prefix or best == LARGER)))
-    said, shown = f"{prefix}after {found.steps} steps the loss is {end}", LARGER if is_noise else SLOWER
-    if gains[shown]:
-        said += f", and with {shown} it is {trials[shown].loss}"
-    return [_cause(found, said, is_noise, gains[best], least)]
-
-
-def _cause(found: Diagnosis, said: str, is_noise: bool, value: float, threshold: float) -> Finding:
-    """Steps are too large: because of the rate, or of the noise."""
-    if not is_noise:
-        advice = "lower the learning rate, three to ten times"
-        name = "learning rate too high"
-    else:
-        ratio, advice = found.noise_ratio, "enlarge the batch, or lower the learning rate"
-        noise = "hides the slope" if ratio == np.inf else f"is {ratio:.2g} times the slope, squared"
-        said, name = f"{said}, and the noise of a batch of {found.batch_size} {noise}", "batch too small"
-    if any(layer.dead for layer in found.layers):
-        advice += "; dead units come back only with new weights"
-    return Finding(name, said, advice, value, threshold, _MEASURED)
-
-
-def _decay(found: Diagnosis, training: Training) -> list[Finding]:
-    least, gained = HEAVY * abs(found.loss.value), found.uninformed - found.loss.value
-    if found.trials and gained > REGAINED * found.uninformed and not _slow(found, training):
-        least = min(least, COSTLY * gained)  # on noisy data most of the loss stays, whatever one does
-    least = max(least, MATTERS * found.uninformed)
-    if found.penalty is None or not found.penalty > least:
-        return []
-    said = f"weight decay acts like a penalty of {found.penalty:.2g} on the weights, beside a loss of {found.loss}"
-    advice = "lower the weight decay, ten times"
-    return [Finding("too much weight decay", said, advice, found.penalty, least, _MEASURED)]
-
-
-def _slow(found: Diagnosis, _: Training) -> list[Finding]:
-    if not found.trials or found.noise_ratio == np.inf:
-        return []  # without a slope, larger steps lead nowhere
-    start, slow, fast = (found.trials[name].loss.value for name in ("now", AS_IT_IS, FASTER))
-    gain, advice = found.trials[FASTER].gain, "raise the learning rate, three to ten times"
-    if start == slow == fast:
-        said = f"{found.steps} steps do not change the loss: the rate is 0, as at the end of a schedule"
-        return [Finding("learning rate too low", said, advice, 0.0, 0.0, "a slope is left")]
-    times = (start - fast) / (start - slow) if start > slow else np.inf
-    if gain.value - 2 * gain.error <= 0 or times < LINEAR:
-        return []
-    said = f"with ten times the rate the loss falls {times:.2g} times as far in {found.steps} steps"
-    if times == np.inf:
-        said = f"within {found.steps} steps the loss falls only with ten times the rate"
-    return [Finding("learning rate too low", said, advice, times, LINEAR, "10 where the loss is linear in the step")]
