@@ -7,13 +7,19 @@ chunks; the scan keeps the values only.
 
 from __future__ import annotations
 
+import dataclasses
+import functools
+import time
+
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from timing import interleaved, report
+from timing import interleaved, profile, report
 
 import fallline as fl
+from fallline.core.loop import _Run
+from fallline.core.setup import prepare
 
 
 def main() -> None:
@@ -37,21 +43,36 @@ def main() -> None:
 
     solver = fl.optimizer(optax.sgd, learning_rate=step_size)
 
-    def ours() -> fl.Solution:
+    def ours(steps: int = steps) -> fl.Solution:
         return fl.minimize(loss, x0, solver, args=(a, y), steps=steps, stop=fl.gradient_norm(0.0))
 
     assert np.allclose(ours().x, scan(x0, a, y)[0], atol=1e-5) and ours().steps == steps
-    times = interleaved({"scan": lambda: jax.block_until_ready(scan(x0, a, y)), "minimize": ours}, rounds=25)
-    report(
-        "gradient descent, phase retrieval 2000 x 200, 1000 steps",
-        {
-            "lax.scan, ms": 1e3 * times["scan"],
-            "minimize, ms": 1e3 * times["minimize"],
-            "ratio": times["minimize"] / times["scan"],
-        },
-        "ratio at most 1.10",
-    )
+    runs = {"lax.scan": lambda: jax.block_until_ready(scan(x0, a, y)), "minimize": ours, "one step": lambda: ours(1)}
+    times = interleaved(runs, rounds=25, pick=min, clock=time.process_time)
+    rows = {f"{name}, ms": 1e3 * seconds for name, seconds in times.items()}
+    rows["ratio"] = times["minimize"] / times["lax.scan"]
+    rows["without what a call of one step takes"] = (times["minimize"] - times["one step"]) / times["lax.scan"]
+    report("gradient descent, phase retrieval 2000 x 200, 1000 steps", rows, "ratio at most 1.05")
+    profile("minimize", ours)
+
+
+def last_finite_point() -> None:
+    """What a step would cost if every run carried its last finite point, instead of computing it again when needed."""
+    x0, rows = jnp.linspace(0.1, 2, 5_000_000), {}
+
+    def run(solver: fl.Solver, keeps: bool) -> None:
+        setup = prepare(lambda x: jnp.sum((x * x - 1) ** 2), x0, solver, (), False, 40, None, None, None, None)
+        setup = dataclasses.replace(setup, plan=dataclasses.replace(setup.plan, keep_last_finite=keeps))
+        _Run(setup).hosted(time.perf_counter(), None, None, False)
+
+    for factory in (optax.sgd, optax.adam):
+        solver = fl.optimizer(factory, learning_rate=1e-3)
+        runs = {"with": functools.partial(run, solver, True), "without": functools.partial(run, solver, False)}
+        times = interleaved(runs, rounds=4, warm=1, pick=min, clock=time.process_time)
+        rows[solver.name] = times["with"] / times["without"]
+    report("5 million parameters: time with the last finite point over that without", rows)
 
 
 if __name__ == "__main__":
     main()
+    last_finite_point()
