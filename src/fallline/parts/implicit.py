@@ -42,10 +42,10 @@ def solution_of(
 
     @follow.defjvp
     def _(primals: Any, tangents: Any) -> tuple[Array, Array]:
-        z, moving = primals
+        z, moving = follow(*primals), primals[1]  # for second derivatives z follows the data here too
         jax.debug.callback(_warn, is_one_sided)
         change = jax.jvp(lambda data: equations(z, eqx.combine(data, still)), (moving,), (tangents[1],))[1]
         matrix = jax.jacfwd(lambda z: equations(z, eqx.combine(moving, still)))(z)
-        return follow(z, moving), -jnp.linalg.solve(matrix, change)
+        return z, -jnp.linalg.solve(matrix, change)
 
     return follow(jax.lax.stop_gradient(solution), moving)
