@@ -11,6 +11,7 @@ from scipy.optimize import LinearConstraint, NonlinearConstraint, minimize
 
 import fallline as fl
 from fallline.constrained import exact_augmented_lagrangian
+from fallline.parts.implicit import solution_of
 
 
 def squares(x, a):
@@ -60,6 +61,12 @@ def test_derivatives_follow_without_constraints_too(x64):
     """The minimum of (x − a²)² is a², and where the bound holds, it does not move."""
     slope = jax.grad(lambda a, low: fl.minimize(squares, np.ones(1), args=(a**2,), lower=low).x[0])
     np.testing.assert_allclose([slope(3.0, 0.0), slope(0.5, 1.0)], [6, 0], atol=1e-9)
+
+
+def test_second_derivatives_follow_too():
+    """The root of z² = a has the second derivative −1/32 at 4."""
+    bend = jax.hessian(lambda a: solution_of(lambda z, a: z**2 - a, jnp.array([2.0]), a, jnp.bool_(False))[0])
+    np.testing.assert_allclose(jax.jit(bend)(4.0), -1 / 32, rtol=1e-6)
 
 
 def test_a_derivative_at_a_bound_that_is_only_just_met_warns(x64, monkeypatch):
@@ -122,6 +129,40 @@ def test_members_of_a_batch_that_newtons_method_fails_on_reach_a_minimum_too(x64
     np.testing.assert_allclose(np.abs(found.x), np.tile([1, 0], (4, 1)), atol=1e-7)
 
 
+def test_few_steps_are_not_spent_on_beginning_again(x64):
+    assert _on_the_circle([0.0, 3e3], steps=30).certificate.is_minimum
+
+
+def test_both_methods_share_a_budget_and_a_checkpoint(x64, tmp_path):
+    budget = fl.call_budget(90)
+    whole = _on_the_circle([0.0, 3], stop=budget)
+    assert whole.status.ending is fl.Ending.BUDGET
+    assert whole.calls.cost(fl.constrained.Constrained(sum, sum).prices) < 90 + 9  # the price of a step
+    for steps in (3, 100):
+        resumed = _on_the_circle([0.0, 3], stop=budget, steps=steps, checkpoint=tmp_path)
+    np.testing.assert_array_equal(resumed.x, whole.x)
+
+
+def test_without_a_certificate_only_minima_have_converged_in_32_bits():
+    """All minima are at (±1, ±1, ±1), or, for a constant, on the sphere through these."""
+    far = [1e3, 2e3, 3e3]
+    objectives, equations, starts = zip(
+        # Two long Newton steps land on the saddle (1, 1, 0).
+        (lambda x: x[2] ** 2 * (0.5 - x[1]) + x[2] ** 4 / 4, lambda x: [x[0] - 1, x[1] - x[0] ** 2], [0, 0, 0]),
+        (lambda x: jnp.sum((x - 1) ** 4 + (x - 1) ** 2), lambda x: [x[0] - x[1], x[1] - x[2]], far),
+        (jnp.sum, lambda x: [x @ x - 3, x[1] - x[2]], far),
+        (lambda x: 0 * x[0], lambda x: [x @ x - 3, x[1] - x[2]], [9, 12, 10]),
+        (lambda x: x @ x, lambda x: [jnp.sum(x) - 1, jnp.sum(x) - 2], [1, 2, 3]),
+        strict=True,
+    )
+    f, c = (lambda x, i, cases=cases: jax.lax.switch(i, cases, x) for cases in (objectives, equations))
+    solve = jax.jit(lambda i, start: fl.minimize(f, start, args=(i,), constraints=c))
+    found = [solve(i, np.array(start, np.float32)) for i, start in enumerate(starts)]
+    assert [run.status.name for run in found] == ["converged"] * 4 + ["infeasible"]
+    np.testing.assert_allclose(np.abs([run.x for run in found[:3]]), 1, atol=3e-3)
+    np.testing.assert_allclose(found[3].x @ found[3].x, 3, atol=3e-3)
+
+
 def test_constraints_that_contradict_or_repeat(x64):
     def rows(last):
         return lambda x: [x[0] + x[1] - 1, 2 * x[0] + 2 * x[1] - last]
@@ -130,7 +171,7 @@ def test_constraints_that_contradict_or_repeat(x64):
     assert no.status.ending is fl.Ending.INFEASIBLE
     assert "the constraints 0 and 1 contradict each other" in str(no.status)
     yes = fl.minimize(lambda x: x @ x, np.ones(2), constraints=rows(2))
-    assert yes.status.converged
+    assert yes.status.converged and "the constraints 0 and 1 repeat each other" in str(yes)
     np.testing.assert_allclose(yes.x, [0.5, 0.5], atol=1e-9)
 
 

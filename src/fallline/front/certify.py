@@ -185,6 +185,7 @@ def certify(
         facts = box.complete(facts)
     if surface is not None:
         facts |= {"infeasibility": surface.gap}
+        reason += f"; {surface.repeated}" if surface.repeated else ""
     return Certificate(verdict, reason, x, calls=calls, seconds=time.perf_counter() - clock, **facts)
 
 

@@ -23,11 +23,11 @@ from ..core.problem import Problem
 from ..core.solver import Solver, State, begin
 from ..core.stopping import StoppingRule
 from ..parts.rarely import step_where
-from .interior_point import InteriorPoint, InteriorPointState
+from .interior_point import SHORT, InteriorPoint, InteriorPointState
 
 __all__ = ["Equations"]
 
-_PATIENCE = 30  # steps of the augmented Lagrangian
+PATIENCE = 30  # steps of the augmented Lagrangian
 _SHOWN = ("x", "multipliers", "value", "stationarity", "infeasibility", "done")
 
 
@@ -39,6 +39,7 @@ class EquationsState(State):
     tries: Int[Array, ""]
     has_failed: Bool[Array, ""]
     first_value: Float[Array, ""]
+    first_norm: Float[Array, ""]
     multipliers: Float[Array, " m"]
     stationarity: Float[Array, ""]
     infeasibility: Float[Array, ""]
@@ -80,7 +81,8 @@ class Equations(Solver):
         first = begin(exact_augmented_lagrangian(), problem, x, None)
         second = begin(InteriorPoint(), problem, x, None) if self.falls_back else None
         calls = first.calls + (Calls() if second is None else second.calls)
-        progress = {"tries": jnp.int32(0), "has_failed": jnp.bool_(False), "first_value": first.value}
+        progress = {"tries": jnp.int32(0), "has_failed": jnp.bool_(False)}
+        progress |= {"first_value": first.value, "first_norm": trees.norm(x)}
         return EquationsState(calls=calls, first=first, second=second, **progress, **_shown(first))
 
     def step(self, problem: Any, state: EquationsState, *, key: Array | None) -> EquationsState:
@@ -97,10 +99,18 @@ def _first_step(problem: Constrained, state: EquationsState) -> EquationsState:
     after = trees.cast_like(after, state.first)
     is_finite = jnp.isfinite(after.value) & jnp.isfinite(after.stationarity) & jnp.isfinite(after.infeasibility)
     # The first system knows no multipliers, and so nothing of how the equations bend.
-    is_minimum = is_finite & system.is_convex & (state.tries > 0) & _is_solved(after, system, residual, state)
+    is_at_rest = (state.tries > 0) & _is_short(after, state) & _is_solved(after, system, residual, state)
+    is_minimum = is_finite & is_at_rest & system.is_convex
     first = dataclasses.replace(choose(is_finite, after, state.first), calls=after.calls, done=is_minimum)
-    has_failed = ~is_minimum & (~is_finite | (state.tries + 1 >= _PATIENCE))
+    has_failed = ~is_minimum & (~is_finite | is_at_rest | (state.tries + 1 >= PATIENCE))
     return _moved(state, first=first, tries=state.tries + 1, has_failed=has_failed, **_shown(first))
+
+
+def _is_short(after: AugmentedLagrangianState, state: EquationsState) -> Array:
+    """Whether the curvature before the step still holds after it. A long step may land exactly on a saddle."""
+    flat = trees.flatten(after.x)
+    size = jnp.maximum(jnp.linalg.norm(flat), jnp.finfo(flat.dtype).eps ** 0.5 * state.first_norm)
+    return jnp.linalg.norm(flat - trees.flatten(state.x)) <= SHORT * size
 
 
 def _is_solved(after: AugmentedLagrangianState, system: System, residual: Array, state: EquationsState) -> Array:

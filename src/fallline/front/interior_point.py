@@ -28,7 +28,7 @@ from typing import Any, ClassVar, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jaxtyping import Array, Bool, Float, PyTree
+from jaxtyping import Array, Bool, Float, Int, PyTree
 
 from ..core import trees
 from ..core.calls import Calls
@@ -44,6 +44,7 @@ from ..parts.trust_region import boundary_step, next_radius
 __all__ = ["InteriorPoint"]
 
 MOST_COORDINATES = 5000  # slacks included: the step needs dense matrices
+SHORT = 1e-2  # a step, relative to the point, after which the curvature before it still holds
 _ACCEPTED = 1e-4
 _NORMAL_SHARE = 0.8  # of the radius, for the step towards the constraints
 _INSIDE = 1e-2  # how far from its bounds a start is moved, relative to its size or to the distance of both
@@ -52,6 +53,8 @@ _SMALLER = 0.2  # the largest ratio of two barriers
 _BALANCE = 1e10  # by how much a force may differ from μ/(v − l)
 _UNBALANCED = 10.0  # by how many times μ the products z (v − l) may differ from it when it falls
 _STEEPER = 0.3  # the part of the promised decrease of ν‖h‖ that must be left after a rise of φ
+_STALE = 100.0  # by how much ν and the units of the violations may be too large at the end
+_RENEWALS = 4  # how often they are measured again, at most
 
 
 class Point(NamedTuple):
@@ -86,7 +89,9 @@ class Step(NamedTuple):
 
 
 class InteriorPointState(State):
-    """`here`: the derivatives at the point and its slacks. `weights`: of the violations, in units of the start."""
+    """`here`: the derivatives at the point and its slacks. `weights`: of the violations, measured at the start
+    and again where the run would end. `renewals`: how often it then went on.
+    """
 
     here: Point
     multipliers: Float[Array, " m"]
@@ -96,6 +101,7 @@ class InteriorPointState(State):
     barrier: Float[Array, ""]
     first_barrier: Float[Array, ""]
     penalty: Float[Array, ""]
+    renewals: Int[Array, ""]
     first_value: Float[Array, ""]
     stationarity: Float[Array, ""]
     infeasibility: Float[Array, ""]
@@ -107,8 +113,9 @@ class InteriorPointState(State):
 
     @property
     def is_feasible(self) -> Bool[Array, ...]:
-        """Whether the constraints hold to half of the digits, for one state or for each of a sweep."""
-        return jnp.all(jnp.abs(self.weights * self.here.violation) <= jnp.finfo(self.weights.dtype).eps ** 0.5, axis=-1)
+        """Whether the constraints hold as closely as a certificate asks, for one state or for each of a sweep."""
+        tolerance = max(1e-6, 1e3 * float(jnp.finfo(self.weights.dtype).eps))
+        return jnp.all(jnp.abs(self.weights * self.here.violation) <= tolerance, axis=-1)
 
 
 class InteriorPoint(Solver):
@@ -158,23 +165,19 @@ class InteriorPoint(Solver):
         flat = trees.flatten(x)
         low, high = self.bounds(problem, flat)
         found, places = problem.constraint(x).astype(flat.dtype), jnp.asarray(problem.inequalities, jnp.int32)
-        # How much each constraint changes when every coordinate moves by its own size, but no less than its numbers.
-        sizes = jnp.linalg.norm(problem.jacobian(x) * jnp.maximum(jnp.abs(flat), 1), axis=1).astype(flat.dtype)
-        for numbers in (found, problem.least, problem.most):
-            sizes = jnp.maximum(sizes, jnp.where(jnp.isfinite(numbers), jnp.abs(numbers), 0).astype(flat.dtype))
-        weights = 1 / jnp.where(sizes > 0, sizes, 1)
+        weights = _weights(problem, flat, found, problem.jacobian(x))
         place = jnp.concatenate([flat, found[places]])
         here = self._at(problem, _inside(place, low, high, _lengths(problem, place, weights)), x)
         multipliers = -jnp.linalg.lstsq(here.jacobian.T, here.gradient)[0]
         below, above = here.place - low, high - here.place
         free, slope = low < high, jnp.abs(here.gradient + multipliers @ here.jacobian)
         bounded = jnp.stack([jnp.isfinite(below) & free, jnp.isfinite(above) & free])
-        products = jnp.where(bounded, slope * jnp.stack([below, above]), 0)
+        gain = jnp.sum(jnp.where(bounded, slope * jnp.stack([below, above]), 0))
+        if problem.inequalities:  # they may bend into the way of coordinates without bounds, as a ball does
+            gain += jnp.sum(jnp.where(free & ~jnp.any(bounded, axis=0), slope * _lengths(problem, place, weights), 0))
         count = jnp.maximum(jnp.sum(bounded), 1)
         rounding = jnp.finfo(flat.dtype).eps
-        barrier = jnp.maximum(
-            0.1 * jnp.sum(products) / count, rounding**0.5 * jnp.maximum(jnp.abs(here.value), rounding)
-        )
+        barrier = jnp.maximum(0.1 * gain / count, rounding**0.5 * jnp.maximum(jnp.abs(here.value), rounding))
         barrier = jnp.where(jnp.any(bounded), barrier, 0)
         forces = jnp.where(bounded, barrier / jnp.stack([below, above]), 0)
         zero = jnp.zeros((), flat.dtype)
@@ -189,6 +192,7 @@ class InteriorPoint(Solver):
             barrier=barrier,
             first_barrier=barrier,
             penalty=zero,
+            renewals=jnp.int32(0),
             first_value=here.value,
             stationarity=zero,
             infeasibility=zero,
@@ -200,9 +204,8 @@ class InteriorPoint(Solver):
         """The state with the point and the measures that belong to it."""
         here, n = state.here, trees.flat_size(state.x)
         slope = here.gradient + state.multipliers @ here.jacobian - state.forces[0] + state.forces[1]
-        rows = here.violation.at[jnp.asarray(problem.inequalities, jnp.int32)].add(here.place[n:])
+        rows = _rows(problem, here)
         least, most = (jnp.asarray(limit, rows.dtype) for limit in (problem.least, problem.most))
-        rows = rows + jnp.where(least == most, least, 0)
         return dataclasses.replace(
             state,
             x=trees.unflatten(here.place[:n], state.x),
@@ -294,6 +297,14 @@ class InteriorPoint(Solver):
         here, multipliers, forces = choose(
             accepted, (there, multipliers, forces), (here, state.multipliers, state.forces)
         )
+        # At the radius, slopes may be large for the model; and a long step may land on a saddle.
+        is_short = ~step.on_boundary & (jnp.linalg.norm(change) <= SHORT * jnp.linalg.norm(place))
+        ends = settled & ~falls & (exhausted | is_short)
+        # With the ν and the weights of a far start, real progress passes for rounding errors.
+        weights = _weights(problem, here.place[:n], _rows(problem, here), here.jacobian[:, :n])
+        worth = size + jnp.linalg.norm(multipliers / weights)
+        is_stale = (worth > 0) & (state.penalty > _STALE * worth) | jnp.any(weights > _STALE * state.weights)
+        renews = ends & is_stale & (state.renewals < _RENEWALS)
         state = dataclasses.replace(
             state,
             calls=state.calls + Calls(gradient=1, constraint=3, hvp=n, value=2),
@@ -302,8 +313,10 @@ class InteriorPoint(Solver):
             forces=forces,
             radius=radius,
             barrier=jnp.where(falls, jnp.maximum(ratio * barrier, least), barrier),
-            penalty=jnp.where(falls, 0, penalty),
-            done=settled & ~falls & (exhausted | ~step.on_boundary),  # at the radius, slopes may be large for the model
+            penalty=jnp.where(falls | renews, 0, penalty),
+            weights=jnp.where(ends, weights, state.weights),
+            renewals=state.renewals + renews,
+            done=ends & ~renews,
         )
         return self._judged(problem, state)
 
@@ -323,6 +336,21 @@ class InteriorPoint(Solver):
         jacobian = jnp.where(free, here.jacobian / scale, 0) * state.weights[:, None]
         size = jnp.maximum(jnp.linalg.norm(scale * lengths), jnp.linalg.norm(slopes))
         return Model(hessian, jacobian, slopes, state.weights * here.violation, scale, size)
+
+
+def _rows(problem: Constrained, here: Point) -> Array:
+    """c(x)."""
+    places = jnp.asarray(problem.inequalities, jnp.int32)
+    slacks = here.place[here.place.size - places.size :]
+    return here.violation + jnp.asarray(problem.least, slacks.dtype).at[places].set(slacks)
+
+
+def _weights(problem: Constrained, flat: Array, rows: Array, jacobian: Array) -> Array:
+    """One over the change of each constraint when every coordinate moves by its own size, or over its numbers."""
+    sizes = jnp.linalg.norm(jacobian * jnp.maximum(jnp.abs(flat), 1), axis=1).astype(flat.dtype)
+    for numbers in (rows, problem.least, problem.most):
+        sizes = jnp.maximum(sizes, jnp.where(jnp.isfinite(numbers), jnp.abs(numbers), 0).astype(flat.dtype))
+    return 1 / jnp.where(sizes > 0, sizes, 1)
 
 
 def _pushed(forces: Array, barrier: Array, before: Array, after: Array, change: Array, near: Array) -> Array:
@@ -362,6 +390,7 @@ def _newton(model: Model, radius: Array) -> Step:
     length = jnp.linalg.norm(change)
     change = change * jnp.minimum(1, radius / jnp.where(length > 0, length, 1))
     exists = jnp.isfinite(length) & jnp.all(jnp.isfinite(back))  # both factors do
+    exists &= jnp.any(hessian != 0)  # without curvature, rounding errors may pass for a factor
     quick = Step(change, shifted - violation, back, radius, length > radius)
     return rarely(~exists, _within, quick, model, radius)
 
@@ -388,6 +417,8 @@ def _within(model: Model, radius: Array) -> Step:
     along = vectors.T @ (tangent @ (slopes + hessian @ towards))
     within = jnp.sqrt(radius**2 - jnp.sum(towards**2))
     move, shift = boundary_step(eigenvalues, along, within, least)
+    is_level = (least == 0) & jnp.all(along == 0)  # as where f is constant, and only the constraints count
+    move, shift = jnp.where(is_level, 0, move), jnp.where(is_level, 0, shift)
     change = towards + tangent @ (vectors @ move)
     multipliers = -back.T @ (slopes + hessian @ change)
     bounded = (shift > 0) | (length > _NORMAL_SHARE * radius)

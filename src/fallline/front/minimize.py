@@ -21,7 +21,7 @@ from ..core.calls import Calls
 from ..core.certificate import Certificate, Verdict
 from ..core.checkpoint import Checkpoint
 from ..core.constrained import Constrained
-from ..core.errors import InputError, check_flag, is_traced, is_transformed
+from ..core.errors import InputError, check_count, check_flag, is_traced, is_transformed
 from ..core.problem import Objective, Problem
 from ..core.progress import Progress
 from ..core.solution import Solution
@@ -168,10 +168,13 @@ def _solved(
     given: Mapping[str, Any],
 ) -> Solution:
     """The solution of the default solver, certified unless this is traced."""
-    clock = time.perf_counter()
+    clock, stop = time.perf_counter(), given["stop"]
+    has_budget = isinstance(stop, StoppingRule) and not all(rule.converges for rule in stop.leaves())
 
     def run(start: PyTree, checkpoint: Checkpoint | str | Path | None = None) -> Solution:
-        first = _first(problem, chosen, in_one_run=is_transformed() or checkpoint is not None)
+        # A second run would spend a budget again. A run with a checkpoint may go on with more steps.
+        in_one_run = is_transformed() or checkpoint is not None or has_budget
+        first = _first(problem, chosen, limit if checkpoint is None else _DEFAULT_STEPS, in_one_run=in_one_run)
         found = loop.minimize(problem, start, first, steps=limit, checkpoint=checkpoint, **given)
         if _has_given_up(first, found):
             found = _joined(found, loop.minimize(problem, start, chosen, steps=limit - int(found.steps), **given))
@@ -180,7 +183,7 @@ def _solved(
     if starts is None:
         found = run(x0, checkpoint)
         if is_traced(found.status.code):
-            return found
+            return _unless_infeasible(found) if isinstance(chosen, InteriorPoint) else found
     else:
         if checkpoint is not None:
             raise InputError("checkpoint", checkpoint, "None with several starts")
@@ -194,13 +197,14 @@ def _solved(
     return found.raise_for_status() if throw else found
 
 
-def _first(problem: Any, chosen: Default, *, in_one_run: bool) -> Solver:
-    """The solver that a run begins with: for equations alone their own."""
+def _first(problem: Any, chosen: Default, limit: int, *, in_one_run: bool) -> Solver:
+    """The solver that a run begins with: for equations alone their own, if `limit` leaves steps to fall back."""
     if not isinstance(problem, Constrained) or problem.inequalities or chosen.lower is not None:
         return chosen
-    from .equations import Equations  # it loads a room
+    from .equations import PATIENCE, Equations  # it loads a room
 
-    return Equations(falls_back=in_one_run)
+    check_count("steps", limit, 0)
+    return Equations(falls_back=in_one_run) if limit >= 2 * PATIENCE else chosen
 
 
 def _has_given_up(first: Any, found: Solution) -> bool:
@@ -288,7 +292,7 @@ def _ends(
     found = sweep(
         problem,
         lambda _: rebuild(_within(trees.cast_like(next(lanes), point), solver)),
-        _first(problem, solver, in_one_run=True),
+        _first(problem, solver, limit, in_one_run=True),
         range(count + 1),
         steps=min(limit, _SEARCH_STEPS),
         record=(),
@@ -365,6 +369,13 @@ def _judged(found: Solution) -> Solution:
     status = found.status
     status = Status(np.int32(ending), status.step, status.test, status.tests, status.solver, cause)
     return dataclasses.replace(found, status=status, calls=found.calls + certificate.calls)
+
+
+def _unless_infeasible(found: Solution) -> Solution:
+    """A solution without a certificate, which has not converged where its method came to rest off the constraints."""
+    is_off = found.status.converged & found.state.done & ~found.state.is_feasible
+    code = jnp.where(is_off, jnp.int32(Ending.INFEASIBLE), found.status.code)
+    return dataclasses.replace(found, status=dataclasses.replace(found.status, code=code))
 
 
 def _uncertainty(problem: Any, found: Solution, solver: TrustRegion, args: tuple, has_aux: bool) -> Any:

@@ -37,7 +37,8 @@ class Surface:
     """A point, and the problem of the coordinates along the constraints there, in units of the point's size.
 
     `gap`: how far the constraints are from being met, relative to their change when each coordinate moves by its own
-    size; `unmet`: the same in words, with the constraint that is farthest off.
+    size; `unmet`: the same in words, with the constraint that is farthest off; `repeated`: which equations
+    depend on each other, in words, if some do.
     """
 
     def __init__(self, problem: Constrained, x: PyTree, lower: Any, upper: Any):
@@ -56,6 +57,8 @@ class Surface:
         held = (least == most) | (off != 0)
         why = dependent(jacobian[held, :n], off[held], np.flatnonzero(held))
         self.unmet = f"constraint {worst} is off by {abs(off[worst]):.2g}" + (f", since {why}" if why else "")
+        equal = np.flatnonzero(least == most)
+        self.repeated = dependent(jacobian[equal, :n], np.zeros(len(equal)), equal)
 
         # Slacks make all constraints equations. Coordinates next to a bound are moved to it.
         place = np.concatenate([flat, np.clip(rows[places], least[places], most[places])])
