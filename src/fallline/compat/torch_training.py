@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import inspect
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -82,20 +83,27 @@ class TorchTraining(Training):
         slope = self._torch.func.grad(lambda p: self._objective(p, i))
         with self._torch.nn.attention.sdpa_kernel(self._torch.nn.attention.SDPBackend.MATH):
             along = self._tensors(trees.unflatten(v, self.x))
-            return self._flat(self._torch.func.jvp(slope, (self._tensors(x),), (along,))[1])
+            # Backward twice, since recurrent layers have no forward derivative.
+            return self._flat(self._torch.func.vjp(slope, self._tensors(x))[1](along)[0])
 
     # ---- the optimizer -----------------------------------------------------------------------------
 
     def _own_state(self, module: Any, optimizer: Any) -> Any:
         """The optimizer's state for the parameters by name: each group's options, and what is kept for each of them."""
+        closure = inspect.signature(optimizer.step).parameters.get("closure")
+        if closure is not None and closure.default is closure.empty:
+            raise InputError("optimizer", type(optimizer).__name__, "one whose steps need only gradients, no closure")
         names = {id(p): name for name, p in module.named_parameters()}
         groups = [
-            {**{k: v for k, v in group.items() if k != "params"}, "names": [names.get(id(p)) for p in group["params"]]}
+            {
+                **{k: v for k, v in group.items() if k != "params"},
+                "names": [names.get(id(p)) for p in group["params"] if p.requires_grad],
+            }
             for group in optimizer.param_groups
         ]
         if {name for group in groups for name in group["names"]} != set(self._places):
             raise InputError("optimizer", "one of other parameters", "the optimizer of this module's parameters")
-        kept = {names[id(p)]: copy.deepcopy(state) for p, state in optimizer.state.items()}
+        kept = {names[id(p)]: copy.deepcopy(state) for p, state in optimizer.state.items() if p.requires_grad}
         return groups, kept
 
     def follow(self, run: Run, gradient: Float[Array, " n"], scale: float = 1, decays: bool = True) -> Run:
