@@ -85,3 +85,15 @@ def test_it_is_a_callback_of_minimize(x64):
 def test_what_cannot_be_used_is_refused(changed, words):
     with pytest.raises(fl.InputError, match=words):
         fl.Monitor(**{"loss": loss, **changed})
+
+
+def test_it_does_not_end_a_training_that_is_not_finite_for_a_while(tmp_path):
+    monitor, x, batch = fl.Monitor(loss, share=0.99, log=live_page(tmp_path)), np.ones(3, np.float32), batches(1)[0]
+    for model, rows in ((x, batch), (x, batch * np.nan), (x * np.nan, batch), (x * 1e30, batch), (x, batch)):
+        count = len(monitor.rows)
+        while len(monitor.rows) == count:
+            monitor(model, None, rows)
+    assert [row["loss"] == np.inf for row in monitor.rows] == [False, True, True, True, False]
+    assert monitor.rows[-1]["curvature"] == pytest.approx(25, rel=1e-3)
+    with pytest.raises(fl.InputError, match="batch: got None"):
+        monitor(x, batch)

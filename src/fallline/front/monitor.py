@@ -53,9 +53,12 @@ class Monitor:
 
     A row has `step`, `seconds`, the `loss` of a batch, `noise` (of its gradient, relative to the slope, both squared),
     `curvature` (the largest eigenvalue of the Hessian) and `edge` (the learning rate over the largest stable one). The
-    last two follow the training by one step of the power method a measurement; `noise` is a mean over ten.
+    last two follow the training by one step of the power method a measurement; `noise` is a mean over ten. The
+    power method finds the eigenvalue of the largest size: near a saddle both may be negative. The optimizer's rates are
+    read at every twentieth measurement, so that `edge` lags behind a schedule. Where model, batch or loss are no longer
+    finite, a row has only `step`, `seconds` and an infinite `loss`, and the training goes on.
 
-    **Raises:** `InputError` as `diagnose` does, at the first measurement.
+    **Raises:** `InputError` as `diagnose` does, at the first measurement, and for a call without a batch.
     """
 
     def __init__(
@@ -95,22 +98,23 @@ class Monitor:
             return
         if self._loss is None:
             raise InputError("loss", None, "a function of the model and a batch; only `minimize` knows its own")
+        if batch is None:
+            raise InputError("batch", None, "the batch of the step: monitor(model, optimizer_state, batch)")
         self._steps += 1
         before, self._before = self._before, batch
         if before is None or not self._is_due() or trees.signature(before) != trees.signature(batch):
             return
         jax.block_until_ready(model)  # what the training has not finished yet is its own time
-        given = self._loss, model, [before, batch], self._optimizer, optimizer_state, self._steps
-        self._record(self._steps, lambda: Training(*given))
+        self._record(self._steps, lambda: self._of_step(model, optimizer_state, [before, batch]))
 
     def _is_due(self) -> bool:
         """Whether another measurement as long as the last one stays within the share."""
         return self._spent + self._last <= self._share * (time.perf_counter() - self._began - self.compiling)
 
-    def _record(self, step: int, training: Callable[[], Training]) -> None:
-        """Measure, and keep account of the time."""
+    def _record(self, step: int, training: Callable[[], Training | None]) -> None:
+        """Measure, and keep account of the time. `training` gives None for one that is not finite."""
         began = time.perf_counter()
-        row = self._measure(training())
+        row = {"loss": math.inf} if (now := training()) is None else self._measure(now)
         measured = time.perf_counter()
         if not self.rows:
             self.compiling = measured - began
@@ -119,6 +123,15 @@ class Monitor:
             self._log(self.rows[-1])
         self._last = time.perf_counter() - (began if len(self.rows) > 1 else measured)
         self._spent += self._last
+
+    def _of_step(self, model: PyTree, state: Any, batches: list[Any]) -> Training | None:
+        """What a loop of the user's does now; None if it has ceased to be finite."""
+        try:
+            return Training(self._loss, model, batches, self._optimizer, state, self._steps)
+        except InputError:
+            if self.rows and not _is_finite((model, batches)):
+                return None
+            raise
 
     def _of_run(self, run: Progress) -> Training:
         """What `minimize` does now, with two of its minibatches if it draws any."""
@@ -132,6 +145,8 @@ class Monitor:
 
     def _measure(self, training: Training) -> dict[str, float]:
         (_, first), (loss, second) = (training.gradient(training.x, i) for i in (0, 1))
+        if not math.isfinite(loss):
+            return {"loss": math.inf}
         self._scatter.append((float(jnp.vdot(first, second)), float(jnp.sum((first - second) ** 2) / 2)))
         signal, noise = map(sum, zip(*self._scatter, strict=True))
         row = {"loss": float(loss), "noise": noise / signal if signal > 0 else math.inf}
@@ -159,7 +174,12 @@ def _turned(v: Array, scale: Array, image: Array) -> tuple[Array, Array]:
     """The next vector, and the present one's Rayleigh quotient."""
     image = scale * image
     size = jnp.linalg.norm(image)
-    return jnp.where(size > 0, image / jnp.where(size > 0, size, 1), v), jnp.vdot(v, image)
+    turns = (size > 0) & jnp.isfinite(size)
+    return jnp.where(turns, image / jnp.where(turns, size, 1), v), jnp.vdot(v, image)
+
+
+def _is_finite(tree: PyTree) -> bool:
+    return all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(tree) if trees.is_floating(leaf))
 
 
 def _sampled(problem: Problem, x: PyTree, seed: Array) -> Array:
