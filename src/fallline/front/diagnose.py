@@ -150,6 +150,10 @@ class Diagnosis:
             rows.append((f"loss {name}" if not trial.steps else f"{trial.steps} steps, {name}", str(trial.loss)))
         for name, trial in self.revived.items():
             rows.append((f"from new weights, {name}", str(trial.loss)))
+        if not self.trials:
+            rows.append(("trials", "none were made: a wrong rate or batch may have gone unseen"))
+        if not self.complete:
+            rows.append(("interrupted", "not everything was measured"))
         return rows
 
 

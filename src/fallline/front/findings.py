@@ -10,7 +10,7 @@ import jax
 import numpy as np
 
 from ..core import trees
-from .training import Layer, Training
+from .training import Layer, Training, is_weight
 
 if TYPE_CHECKING:
     from .diagnose import Diagnosis, LayerReport, Trial
@@ -32,6 +32,7 @@ LINEAR = 3.0  # times as far down with ten times the rate; 10 where the loss is 
 HEAVY = 0.2  # weight decay as a penalty, as a part of the loss (measured)
 COSTLY = 0.08  # the same, as a part of what a training that has leveled off has gained (measured)
 LOWER = 0.02  # decrease of the loss along the most negative curvature (measured)
+UNSTABLE = 2.0  # rate over the largest stable one: sound trainings hover at 1 (Cohen et al., arXiv 2103.00065)
 
 _MEASURED = "measured on planted faults"
 
@@ -63,7 +64,14 @@ def findings(found: Diagnosis, training: Training) -> list[Finding]:
     layer = _most_dead(found.layers)
     is_damaged = layer.dead >= KILLED / 2 * layer.units or found.loss.value >= found.uninformed
     rules = _inputs, _copies, *((_noise, _decay) if is_damaged else (_decay, _noise)), _slow, _curvature
+    if _noise(found, training):  # what large steps have damaged, larger ones may move faster: that is no advice
+        rules = [rule for rule in rules if rule is not _slow]
     return [finding for rule in rules for finding in rule(found, training)]
+
+
+def _scale(found: Diagnosis) -> float:
+    """What gains are compared with: the loss of a network of zeros, or the way from there to a loss below 0."""
+    return max(abs(found.uninformed), found.uninformed - found.loss.value) or abs(found.loss.value)
 
 
 def _most_dead(layers: Sequence[LayerReport]) -> LayerReport:
@@ -73,7 +81,7 @@ def _most_dead(layers: Sequence[LayerReport]) -> LayerReport:
 
 def _weights(layers: Sequence[LayerReport]) -> Sequence[LayerReport]:
     """The layers without their biases."""
-    return [layer for layer in layers if len(layer.shape) > 1] or layers
+    return [layer for layer in layers if is_weight(layer.name, layer.shape)] or layers
 
 
 def blocking_layer(found: Diagnosis) -> LayerReport | None:
@@ -82,7 +90,7 @@ def blocking_layer(found: Diagnosis) -> LayerReport | None:
     Layers behind a dead one still have slopes, as biases do; then the loss shows that they are of no use.
     """
     layer, learns = _most_dead(found.layers), any(layer.learns for layer in _weights(found.layers))
-    is_blind = layer.dead == layer.units and found.loss.value > HALVED * found.uninformed
+    is_blind = layer.dead == layer.units and found.uninformed - found.loss.value < HALVED * _scale(found)
     is_dead = layer.dead > 0 and layer.dead >= DEAD * layer.units
     if layer.dead < layer.units and found.revived and found.loss.value <= found.revived[AS_IT_IS].loss.value:
         return None  # the few units that live do better than new ones
@@ -96,7 +104,7 @@ def _dead(found: Diagnosis, layer: LayerReport, training: Training) -> list[Find
     causes = _too_large(found, found.revived, "from new weights, ") if is_killed else []
     grown = _size(training, found.layers.index(layer))
     if not causes and grown >= GROWN and found.revived and any(_gains(found, found.revived).values()):
-        large = f"the weights of {layer.name} are {grown:.2g} times as large as new ones, as after too large steps"
+        large = f"the weights of {layer.name} are {grown:.3g} times as large as new ones, as after too large steps"
         causes = [_cause(found, large, found.batch_size < USUAL_BATCH, grown, GROWN)]
     if causes:
         advice = "initialize this layer again, after the change above"
@@ -122,11 +130,16 @@ def _inputs(_: Diagnosis, training: Training) -> list[Finding]:
 
 
 def _columns(batches: list[Any]) -> tuple[list[str], list[np.ndarray]]:
-    """Each floating array of the batches, with its name; none of zeros and ones, which have no unit."""
+    """Each floating array of the batches, with its name; none of zeros and ones, which have no unit.
+
+    An array of one number for each example, beside wider ones, is taken for the targets.
+    """
     leaves = [jax.tree_util.tree_leaves_with_path(batch) for batch in batches]
     names = ["batch" + jax.tree_util.keystr(path) for path, _ in leaves[0]]
     arrays = [np.concatenate([found[i][1] for found in leaves]) for i in range(len(names))]
     floating = [i for i, a in enumerate(arrays) if np.issubdtype(a.dtype, np.floating) and np.any(a * (a - 1))]
+    if wide := [i for i, a in enumerate(arrays) if a.size > len(a)]:
+        floating = [i for i in floating if i in wide]
     return [names[i] for i in floating], [arrays[i] for i in floating]
 
 
@@ -164,7 +177,7 @@ def _is_read(layer: Layer, layers: Sequence[Layer]) -> bool:
 
 
 def _curvature(found: Diagnosis, _: Training) -> list[Finding]:
-    fall, least = found.descent, max(LOWER * abs(found.loss.value), MATTERS * found.uninformed)
+    fall, least = found.descent, max(LOWER * abs(found.loss.value), MATTERS * _scale(found))
     if fall is None or fall.value - 2 * fall.error < least or found.noise_ratio < np.inf:
         return []  # where a slope is left, the way on is downhill
     said = f"along one direction of negative curvature the loss falls by {fall}, both ways"
@@ -172,18 +185,33 @@ def _curvature(found: Diagnosis, _: Training) -> list[Finding]:
     return [Finding("saddle", said, advice, fall.value, least, _MEASURED)]
 
 
-def _noise(found: Diagnosis, _: Training) -> list[Finding]:
+def _noise(found: Diagnosis, training: Training) -> list[Finding]:
+    if not found.trials and found.edge is not None and found.edge >= UNSTABLE:
+        said = f"the learning rate is {found.edge:.3g} times the largest stable one"
+        source = "twice the edge at which trainings hover: J. Cohen et al., arXiv 2103.00065"
+        return [dataclasses.replace(_cause(found, said, False, found.edge, UNSTABLE), source=source)]
     if causes := _too_large(found, found.trials):
         return causes
     # Dead units and what smaller steps gain are signs of the same, and add up.
-    layer, gain = _most_dead(found.layers), max(_gains(found, found.trials).values()) if found.trials else 0.0
-    least = KILLED * (1 - gain / (REGAINED * found.uninformed)) if gain else KILLED
+    layer, gains = _most_dead(found.layers), _gains(found, found.trials) if found.trials else {}
+    gain = max(gains.values(), default=0.0)
+    least = KILLED * (1 - gain / (REGAINED * _scale(found))) if gain else KILLED
     if not layer.dead or layer.dead < least * layer.units:
         return []
+    if not gain and not _faster_harms(found) and _size(training, found.layers.index(layer)) < GROWN:
+        return []  # nothing points to the steps: deep and narrow networks begin with that many dead units
     said = f"{layer.dead} of {layer.units} units of {layer.name} are dead, as steps that are too large leave them"
     if gain:
-        said += f"; with smaller or less noisy steps the loss is {gain:.2g} lower"
+        best = max(gains, key=gains.__getitem__)
+        said += f"; with {best} the loss is {found.trials[best].gain} lower"
     return [_cause(found, said, _is_noisy(found), layer.dead / layer.units, least)]
+
+
+def _faster_harms(found: Diagnosis) -> bool:
+    """Whether ten times the rate was tried, and lost as much as a rate that does harm."""
+    if not found.trials:
+        return False
+    return found.trials[FASTER].loss.value - found.trials[AS_IT_IS].loss.value > REGAINED * _scale(found)
 
 
 def _is_noisy(found: Diagnosis) -> bool:
@@ -202,7 +230,7 @@ def _gains(found: Diagnosis, trials: Mapping[str, Trial]) -> dict[str, float]:
     rise, gains = trials[AS_IT_IS].loss.value - trials["now"].loss.value, {}
     for name in (SLOWER, LARGER):
         value, error = trials[name].gain
-        matters = value - 2 * error > 0 and value >= MATTERS * found.uninformed
+        matters = value - 2 * error > 0 and value >= MATTERS * _scale(found)
         gains[name] = max(value / 2, value - max(rise, 0) / 2) if matters else 0.0
     return gains
 
@@ -213,8 +241,8 @@ def _too_large(found: Diagnosis, trials: Mapping[str, Trial], prefix: str = "") 
         return []
     gains = _gains(found, trials)
     best, end = max(gains, key=gains.__getitem__), trials[AS_IT_IS].loss
-    least = REGAINED * found.uninformed
-    if abs(found.loss.value) > MATTERS * found.uninformed:  # a loss that is next to 0 doubles by chance
+    least = REGAINED * _scale(found)
+    if found.loss.value > MATTERS * _scale(found):  # a loss that is next to 0 doubles by chance
         least = min(least, HALVED * abs(end.value))
     if np.isfinite(end.value) and gains[best] <= least:
         return []
@@ -224,7 +252,7 @@ def _too_large(found: Diagnosis, trials: Mapping[str, Trial], prefix: str = "") 
     said, shown = f"{prefix}after {found.steps} steps the loss is {end}", LARGER if is_noise else SLOWER
     if gains[shown]:
         said += f", and with {shown} it is {trials[shown].loss}"
-    return [_cause(found, said, is_noise, gains[best], least)]
+    return [_cause(found, said, is_noise, gains[best] if np.isfinite(end.value) else np.inf, least)]
 
 
 def _cause(found: Diagnosis, said: str, is_noise: bool, value: float, threshold: float) -> Finding:
@@ -234,7 +262,7 @@ def _cause(found: Diagnosis, said: str, is_noise: bool, value: float, threshold:
         name = "learning rate too high"
     else:
         ratio, advice = found.noise_ratio, "enlarge the batch, or lower the learning rate"
-        noise = "hides the slope" if ratio == np.inf else f"is {ratio:.2g} times the slope, squared"
+        noise = "hides the slope" if ratio == np.inf else f"is {ratio:.3g} times the slope, squared"
         said, name = f"{said}, and the noise of a batch of {found.batch_size} {noise}", "batch too small"
     if any(layer.dead for layer in found.layers):
         advice += "; dead units come back only with new weights"
@@ -243,9 +271,9 @@ def _cause(found: Diagnosis, said: str, is_noise: bool, value: float, threshold:
 
 def _decay(found: Diagnosis, training: Training) -> list[Finding]:
     least, gained = HEAVY * abs(found.loss.value), found.uninformed - found.loss.value
-    if found.trials and gained > REGAINED * found.uninformed and not _slow(found, training):
+    if found.trials and gained > REGAINED * _scale(found) and not _slow(found, training):
         least = min(least, COSTLY * gained)  # on noisy data most of the loss stays, whatever one does
-    least = max(least, MATTERS * found.uninformed)
+    least = max(least, MATTERS * _scale(found))
     if found.penalty is None or not found.penalty > least:
         return []
     said = f"weight decay acts like a penalty of {found.penalty:.2g} on the weights, beside a loss of {found.loss}"
@@ -260,10 +288,10 @@ def _slow(found: Diagnosis, _: Training) -> list[Finding]:
     start, slow, fast = (found.trials[name].loss.value for name in ("now", AS_IT_IS, FASTER))
     gain, advice = found.trials[FASTER].gain, "raise the learning rate, three to ten times"
     if has_slope and start == slow == fast:
-        said = f"{found.steps} steps do not change the loss: the rate is 0, as at the end of a schedule"
+        said = f"{found.steps} steps do not change the loss: the rate is 0 or next to it, as at the end of a schedule"
         return [Finding("learning rate too low", said, advice, 0.0, 0.0, "a slope is left")]
     times = (start - fast) / (start - slow) if start > slow else np.inf
-    if gain.value <= (2 if has_slope else 3) * gain.error or times < LINEAR:
+    if gain.value <= (2 if has_slope else 3) * gain.error or times < LINEAR or fast >= start:
         return []
     said = f"with ten times the rate the loss falls {times:.2g} times as far in {found.steps} steps"
     if times == np.inf:

@@ -15,7 +15,7 @@ from ..core import trees
 from ..core.errors import InputError
 from ..parts.extreme_eigenvalues import Extremes, extreme_eigenvalues
 from ..parts.optimizer_response import Response
-from .training import Run, Training
+from .training import Run, Training, is_weight
 
 __all__ = [
     "Estimate",
@@ -182,7 +182,7 @@ def renewed(training: Training, which: Array) -> PyTree:
     """
     normal, parts = np.random.default_rng(0).standard_normal(training.size), []
     for layer in training.layers:
-        if len(layer.shape) > 1:
+        if is_weight(layer.name, layer.shape):
             parts.append(normal[layer.place] * np.sqrt(2 * layer.shape[layer.units] / np.prod(layer.shape)))
         else:
             parts.append(np.full(layer.place.stop - layer.place.start, layer.name.endswith(_SCALES), float))
@@ -191,10 +191,10 @@ def renewed(training: Training, which: Array) -> PyTree:
 
 
 def uninformed(training: Training, batches: Sequence[int]) -> float:
-    """The size of the loss of the same network with all parameters 0; of the present one where that is not defined."""
+    """The loss of the same network with all parameters 0; of the present one where that is not defined."""
     nothing = jax.tree.map(jnp.zeros_like, training.x)
-    found = [abs(float(np.mean([training.loss(x, i) for i in batches]))) for x in (nothing, training.x)]
-    return found[0] if 0 < found[0] < np.inf else found[1]
+    found = [float(np.mean([training.loss(x, i) for i in batches])) for x in (nothing, training.x)]
+    return found[0] if np.isfinite(found[0]) else found[1]
 
 
 def warm(training: Training, batches: Sequence[int], tick: Callable[[], None]) -> None:

@@ -26,7 +26,7 @@ from ..core.setup import check_key
 from ..parts.kinks import nearest_kinks
 from ..parts.optimizer_response import Response, optimizer_response
 
-__all__ = ["Layer", "Run", "Training", "failure", "read_batches"]
+__all__ = ["Layer", "Run", "Training", "failure", "is_weight", "read_batches"]
 
 _BATCHES, _ROWS = 64, 2048  # both are read: the loss of a few small batches is too noisy to compare trials by
 _MOST_BATCHES, _MOST_BYTES = 512, 2**30
@@ -43,6 +43,11 @@ class Layer(NamedTuple):
     place: slice
     shape: tuple[int, ...]
     units: int
+
+
+def is_weight(name: str, shape: tuple[int, ...]) -> bool:
+    """Whether an array connects units with their inputs. The bias of a convolution may have several axes too."""
+    return len(shape) > 1 and not name.endswith("bias")
 
 
 class Run(NamedTuple):
