@@ -124,7 +124,7 @@ def test_adam_and_dropout_are_diagnosed():
         ft.diagnose(lambda module, x: module(x).mean(), module[0], DATA.reshape(10, 5, 5), optimizer)
 
 
-def test_a_recurrent_module_with_a_frozen_part_is_diagnosed():
+def test_a_recurrent_module_with_a_frozen_part_is_diagnosed(monkeypatch):
     torch.manual_seed(0)
     module, data = torch.nn.LSTM(5, 2, batch_first=True), DATA.reshape(5, 5, 2, 5)
     module.weight_ih_l0.requires_grad_(False)
@@ -136,5 +136,5 @@ def test_a_recurrent_module_with_a_frozen_part_is_diagnosed():
     assert found.complete and len(found.layers) == 3
     with pytest.raises(fl.InputError, match="optimizer: got LBFGS"):
         ft.diagnose(loss, module, data, torch.optim.LBFGS(module.parameters()))
-    precise = ft.diagnose(lambda module, x: loss(module, x.double()), module.double(), data)  # by other operations
-    assert found.trace.value == pytest.approx(precise.trace.value, rel=1e-3)
+    monkeypatch.setattr(torch.backends.mkldnn, "enabled", False)  # the same layer from plain operations
+    assert found.trace.value == pytest.approx(ft.diagnose(loss, module, data).trace.value, rel=1e-3)
