@@ -45,7 +45,9 @@ def observed(update: optax.GradientTransformation, batch) -> float:
     for _ in range(LOOKS):
         x, state = steps(x, state, EVERY)
         training = Training(loss, eqx.combine(x, rest), [batch], update, state, 0)
-        found.append(measuring.edge(training, training.response(), jnp.ones(training.size, bool), [0], lambda: None))
+        response = training.response()
+        sharpness = measuring.preconditioned(training, response.rates, [0], [0, 0], lambda: None)
+        found.append(sharpness.value * float(response.alternating) / 2)
     return float(np.median(found))
 
 

@@ -197,7 +197,7 @@ def judge(task: Task, seeds: int) -> list[bool]:
             also = ", ".join(finding.name for finding in answer.findings[1:])
             print(
                 f"{'   ' if right[-1] else 'NOT'} {fault:14}{seed}  {answer.verdict:24}{also:24}"
-                f"loss {answer.loss.value:7.3g}  edge {answer.edge or 0:7.2g}  trials {losses}  {answer.seconds:.0f} s",
+                f"loss {answer.loss.value:7.3g}  edge {answer.edge}  trials {losses}  {answer.seconds:.0f} s",
                 flush=True,
             )
     return right

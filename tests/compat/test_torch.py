@@ -102,7 +102,7 @@ def test_a_training_is_diagnosed_as_the_same_one_in_jax():
     ours = optax.chain(optax.add_decayed_weights(0.1), optax.sgd(0.01, momentum=0.9))
     found = ft.diagnose(wells, module, torch.as_tensor(rows), optimizer, steps=5)
     expected = fl.diagnose(same, {"weight": np.ones((3, 1), np.float32)}, list(rows), ours, steps=5)
-    assert found.edge == pytest.approx(0.01 * 25 / 3.8, rel=1e-3)
+    assert found.edge.value == pytest.approx(0.01 * 25 / 3.8, rel=1e-3)
     assert found.penalty == pytest.approx(expected.penalty, rel=1e-2)
     for name, trial in expected.trials.items():
         assert found.trials[name].loss.value == pytest.approx(trial.loss.value, rel=1e-4)
@@ -119,7 +119,7 @@ def test_adam_and_dropout_are_diagnosed():
     found = ft.diagnose(
         lambda module, x: ((module(x) - x) ** 2).mean(), module, DATA.reshape(10, 5, 5), optimizer, steps=5
     )
-    assert found.complete and 0 < found.edge < 1
+    assert found.complete and 0 < found.edge.value < 1
     with pytest.raises(fl.InputError, match="optimizer: got one of other parameters"):
         ft.diagnose(lambda module, x: module(x).mean(), module[0], DATA.reshape(10, 5, 5), optimizer)
 

@@ -69,11 +69,27 @@ def test_signal_and_noise_are_those_of_all_pairs_of_batches(x64):
     np.testing.assert_allclose(found.mean, slopes.mean(axis=0))
 
 
+def test_each_layer_has_the_ends_of_its_block_and_the_edge_has_the_error_of_its_batches(x64):
+    """The Hessian of a batch is its mean times one matrix, whose blocks are coupled."""
+    matrix = np.diag([1.0, -2, 5, 3]) + np.fliplr(np.eye(4))
+    means = np.arange(1.0, 17)
+
+    def quadratic(x, batch):
+        flat = jnp.concatenate(x, axis=1)[0]
+        return batch.mean() * flat @ matrix @ flat / 2
+
+    found = fl.diagnose(quadratic, [np.ones((1, 2))] * 2, list(means[:, None]), optax.sgd(0.01), steps=0)
+    ends = [(layer.smallest.value, layer.largest.value) for layer in found.layers]
+    np.testing.assert_allclose(ends, means[12:].mean() * np.array([[-2, 1], [3, 5]]))
+    expected = 0.01 * np.linalg.eigvalsh(matrix)[-1] * np.array([means[:4].mean(), means[12:].std(ddof=1) / 2])
+    np.testing.assert_allclose([found.preconditioned, found.edge], [expected, expected / 2], rtol=0.05)
+
+
 @pytest.mark.parametrize(("momentum", "limit"), [(None, 2 / 25), (0.9, 3.8 / 25)])
 def test_the_rate_is_compared_with_the_largest_stable_one(momentum, limit, x64):
     data = list(np.random.default_rng(1).normal(size=(12, 8, 3)))
     found = fl.diagnose(wells, np.ones(3), data, optax.sgd(0.01, momentum=momentum), steps=0)
-    assert found.edge == pytest.approx(0.01 / limit, rel=1e-3)
+    assert found.edge.value == pytest.approx(0.01 / limit, rel=1e-3)
     assert found.largest.value == pytest.approx(25) and found.smallest.value == pytest.approx(1)
     assert found.trace.value == pytest.approx(30)
 
@@ -221,7 +237,7 @@ def test_a_flax_model_in_training_mode_with_its_own_optimizer():
     optimizer = nnx.Optimizer(model, optax.adam(1e-3), wrt=nnx.Param)
     means = np.array(model.normal.mean[...])
     found = fl.diagnose(flax_loss, model, batches(), optimizer, steps=5)
-    assert found.complete and 0 < found.edge < 1
+    assert found.complete and 0 < found.edge.value < 1
     assert {layer.name for layer in found.layers} >= {"first.kernel", "last.bias"}
     np.testing.assert_array_equal(model.normal.mean[...], means)  # nothing that was passed has changed
     with pytest.raises(fl.InputError, match=r"model: got a Network whose \w+ is in training mode.*model.eval"):

@@ -25,7 +25,7 @@ from ..core.progress import Bar, check_progress, interruptible
 from . import measuring
 from .findings import AS_IT_IS, FASTER, LARGER, SLOWER, Finding, blocking_layer, findings
 from .measuring import Estimate, Stopped, estimate
-from .training import Layer, Run, Training
+from .training import Layer, Run, Training, is_weight
 
 __all__ = ["Diagnosis", "LayerReport", "Trial", "diagnose", "examine"]
 
@@ -48,7 +48,8 @@ class Trial:
 @dataclasses.dataclass(frozen=True)
 class LayerReport:
     """`trace` of the layer's block of the Hessian; `learns`: whether the data change its slopes; `units`, and how many
-    of them are `dead` or `copies` of others.
+    of them are `dead` or `copies` of others. For weights, but not biases, the `largest` and `smallest` curvature of the
+    block, along directions from a few products: the true ends lie further out.
 
     Units that no weights could make react do not count: a head that the loss does not use, a token that no batch has.
     """
@@ -60,18 +61,22 @@ class LayerReport:
     units: int
     dead: int
     copies: int
+    largest: Estimate | None = None
+    smallest: Estimate | None = None
 
 
 @dataclasses.dataclass(frozen=True)
 class Diagnosis:
     """What `diagnose` found. `verdict` is the name of the first of `findings`, or "nothing wrong".
 
-    All numbers are means with a standard error. Curvatures are eigenvalues of the Hessian of the loss.
+    An `Estimate` has a `value` and its standard `error`. Curvatures are eigenvalues of the Hessian of the loss.
     - `loss`; `uninformed`: that of a network whose weights are all 0, a scale for gains.
     - `signal`: the squared norm of the expected gradient; `noise`: the mean squared distance of the gradient of one
       batch from it.
     - `largest`, `smallest`: curvature along the two extreme directions, measured on batches that did not determine
-      them; `trace`; `eigenvalues`: the largest ones.
+      them; `trace`; `eigenvalues`: the largest ones of the first four batches.
+    - `preconditioned`: the largest curvature as the optimizer sees it, with its rate for each coordinate: for SGD the
+      learning rate times the largest eigenvalue.
     - `edge`: the learning rate in use, divided by the largest stable one for gradients without noise. None without an
       optimizer, and for one whose steps do not depend linearly on the gradient (Lion, Muon).
     - `penalty`: ½λ‖x‖² for the λ that the optimizer's weight decay amounts to.
@@ -93,7 +98,8 @@ class Diagnosis:
     smallest: Estimate | None
     trace: Estimate | None
     eigenvalues: tuple[float, ...]
-    edge: float | None
+    preconditioned: Estimate | None
+    edge: Estimate | None
     penalty: float | None
     descent: Estimate | None
     kinks: int | None
@@ -133,7 +139,8 @@ class Diagnosis:
         noise = "no slope left above it" if np.isinf(ratio) else f"{ratio:.3g} times the slope, squared"
         rows = [("loss", str(self.loss)), (f"noise of a batch of {self.batch_size}", noise)]
         if self.edge is not None:
-            rows.append(("learning rate", f"{self.edge:.2g} of the largest stable one"))
+            rows.append(("learning rate", f"{self.edge} of the largest stable one"))
+            rows.append(("curvature for the optimizer", f"{self.preconditioned}, with its rate for each weight"))
         if self.penalty:
             rows.append(("weight decay", f"a penalty of {self.penalty:.2g}"))
         if self.largest is not None and self.smallest is not None:
@@ -224,7 +231,8 @@ def examine(training: Training, steps: int, eigenvalues: int, seconds: float | N
 
 def _work(training: Training, steps: int) -> int:
     """About how many ticks an examination takes."""
-    return 5 * len(training.batches) + 60 + steps * len(_TRIALS)
+    layers = sum(is_weight(layer.name, layer.shape) for layer in training.layers)
+    return 5 * len(training.batches) + 60 + steps * len(_TRIALS) + layers * measuring.LAYER_STEPS
 
 
 def _examine(training: Training, steps: int, eigenvalues: int, tick: Callable[[], None]) -> dict[str, Any]:
@@ -237,7 +245,7 @@ def _examine(training: Training, steps: int, eigenvalues: int, tick: Callable[[]
     facts: dict[str, Any] = {
         **{"loss": slopes.loss, "signal": slopes.signal, "noise": slopes.noise},
         **{"trials": {}, "revived": {}, "complete": False},
-        **dict.fromkeys(("largest", "smallest", "trace", "edge", "penalty", "descent", "kinks")),
+        **dict.fromkeys(("largest", "smallest", "trace", "preconditioned", "edge", "penalty", "descent", "kinks")),
         "uninformed": measuring.uninformed(training, held),
         **{"eigenvalues": (), "batch_size": training.batch_size, "steps": steps},
     }
@@ -257,7 +265,9 @@ def _examine(training: Training, steps: int, eigenvalues: int, tick: Callable[[]
         if (response := training.response()) is not None:
             if bool(response.is_linear):
                 facts["penalty"] = measuring.penalty(training, response)
-                facts["edge"] = measuring.edge(training, response, seen, some, tick)
+                sharpness = measuring.preconditioned(training, jnp.where(seen, response.rates, 0), some, held, tick)
+                facts["preconditioned"] = sharpness
+                facts["edge"] = Estimate(*(number * float(response.alternating) / 2 for number in sharpness))
             if steps:
                 facts["trials"] = _try(training, training.run, steps, _TRIALS, rest, held, tick)
                 if blocking_layer(Diagnosis(**facts, findings=(), seconds=0)) is not None:
@@ -268,9 +278,15 @@ def _examine(training: Training, steps: int, eigenvalues: int, tick: Callable[[]
         assert spectrum.vectors is not None
         facts["descent"] = measuring.lower_along(training, spectrum.vectors[1], some, held, tick)
         facts["kinks"] = measuring.kinks(training, some, tick)
-        facts["trace"], traces = measuring.layer_curvature(training, some[:1], _PROBES, tick)
+        facts["trace"], traces = measuring.layer_traces(training, some[:1], _PROBES, tick)
         pairs = zip(facts["layers"], traces, strict=True)
         facts["layers"] = tuple(dataclasses.replace(layer, trace=trace) for layer, trace in pairs)
+        layers = list(facts["layers"])
+        for i, layer in enumerate(training.layers):
+            if is_weight(layer.name, layer.shape):
+                largest, smallest = measuring.layer_ends(training, layer, some[:2], held[:_CURVATURE_BATCHES], tick)
+                layers[i] = dataclasses.replace(layers[i], largest=largest, smallest=smallest)
+                facts["layers"] = tuple(layers)
         facts["complete"] = True
     except Stopped:
         pass

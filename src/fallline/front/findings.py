@@ -186,10 +186,10 @@ def _curvature(found: Diagnosis, _: Training) -> list[Finding]:
 
 
 def _noise(found: Diagnosis, training: Training) -> list[Finding]:
-    if not found.trials and found.edge is not None and found.edge >= UNSTABLE:
-        said = f"the learning rate is {found.edge:.3g} times the largest stable one"
+    if not found.trials and found.edge is not None and found.edge.value >= UNSTABLE:
+        said = f"the learning rate is {found.edge} times the largest stable one"
         source = "twice the edge at which trainings hover: J. Cohen et al., arXiv 2103.00065"
-        return [dataclasses.replace(_cause(found, said, False, found.edge, UNSTABLE), source=source)]
+        return [dataclasses.replace(_cause(found, said, False, found.edge.value, UNSTABLE), source=source)]
     if causes := _too_large(found, found.trials):
         return causes
     # Dead units and what smaller steps gain are signs of the same, and add up.

@@ -15,7 +15,7 @@ from ..core import trees
 from ..core.errors import InputError
 from ..parts.extreme_eigenvalues import Extremes, extreme_eigenvalues
 from ..parts.optimizer_response import Response
-from .training import Run, Training, is_weight
+from .training import Layer, Run, Training, is_weight
 
 __all__ = [
     "Estimate",
@@ -23,23 +23,25 @@ __all__ = [
     "Stopped",
     "curvature",
     "able",
-    "edge",
     "estimate",
     "follow",
     "gain",
     "gradients",
     "kinks",
-    "layer_curvature",
+    "layer_ends",
+    "layer_traces",
     "lower_along",
     "losses",
     "noise_ratio",
     "penalty",
+    "preconditioned",
     "reacting",
     "renewed",
     "uninformed",
     "warm",
 ]
 
+LAYER_STEPS = 12  # of Lanczos' method, for each layer
 _CLOSE = 1e-3  # relative to the size of the weights
 _FILLING = 50  # steps after which momentum has filled
 _SCALES = ("weight", "scale", "gamma")  # names of the factors of a normalization
@@ -229,11 +231,27 @@ def curvature(
         averaged(training, batches, tick), start, largest=count, smallest=1, tolerance=0.02, most=60, vectors=True
     )
     assert found.vectors is not None
-    rest = [estimate([jnp.vdot(v, training.product(training.x, v, i)) for i in held_out]) for v in found.vectors]
-    return found, rest[0], rest[1]
+    return found, _along(training, found.vectors[0], held_out), _along(training, found.vectors[1], held_out)
 
 
-def layer_curvature(
+def _along(training: Training, v: Array, batches: Sequence[int]) -> Estimate:
+    """⟨v, Hv⟩."""
+    return estimate([jnp.vdot(v, training.product(training.x, v, i)) for i in batches])
+
+
+def layer_ends(
+    training: Training, layer: Layer, batches: Sequence[int], held_out: Sequence[int], tick: Callable[[], None]
+) -> tuple[Estimate, Estimate]:
+    """The largest and the smallest curvature where one layer alone moves: as `curvature`, but with few products."""
+    inside, product = np.zeros(training.size, bool), averaged(training, batches, tick)
+    inside[layer.place] = True
+    start, inside = _normal(training, 0) * inside, jnp.asarray(inside)
+    found = extreme_eigenvalues(lambda v: inside * product(v), start, smallest=1, most=LAYER_STEPS, vectors=True)
+    assert found.vectors is not None
+    return _along(training, found.vectors[0], held_out), _along(training, found.vectors[1], held_out)
+
+
+def layer_traces(
     training: Training, batches: Sequence[int], probes: int, tick: Callable[[], None]
 ) -> tuple[Estimate, list[Estimate]]:
     """The trace of the Hessian, and that of each layer's block, by Hutchinson's estimate."""
@@ -264,17 +282,21 @@ def penalty(training: Training, response: Response) -> float:
     return float(jnp.vdot(x, slopes) / 2)
 
 
-def edge(
-    training: Training, response: Response, seen: Array, batches: Sequence[int], tick: Callable[[], None]
-) -> float:
-    """The largest curvature in the optimizer's own coordinates, as a part of what keeps it stable."""
-    root = jnp.sqrt(jnp.where(seen, response.rates, 0))
-    if not jnp.any(root > 0):
-        return 0.0
-    product = averaged(training, batches, tick)
-    start = _normal(training, 1)
-    found = extreme_eigenvalues(lambda v: root * product(root * v), start * (root > 0), tolerance=0.05, most=40)
-    return float(found.largest[0] * response.alternating / 2)
+def preconditioned(
+    training: Training, rates: Array, batches: Sequence[int], held_out: Sequence[int], tick: Callable[[], None]
+) -> Estimate:
+    """The largest eigenvalue of R^½ H R^½ on some batches, where R has the optimizer's rate for each coordinate.
+
+    Its error comes from how the curvature along its direction differs between other batches.
+    """
+    if not jnp.any(rates > 0):
+        return Estimate(0.0, 0.0)
+    root, product = jnp.sqrt(rates), averaged(training, batches, tick)
+    start = _normal(training, 1) * (root > 0)
+    found = extreme_eigenvalues(lambda v: root * product(root * v), start, tolerance=0.05, most=40, vectors=True)
+    assert found.vectors is not None
+    error = _along(training, root * found.vectors[0], held_out).error
+    return Estimate(float(found.largest[0]), error * (len(held_out) / len(batches)) ** 0.5)
 
 
 def lower_along(

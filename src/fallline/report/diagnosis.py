@@ -40,7 +40,8 @@ def write_diagnosis(folder: str | Path, found: Diagnosis) -> None:
         sections.append(Section("What would help", figures=[(_draw_trials(found), caption)]))
     if any(layer.trace for layer in found.layers):
         caption = "The trace of each layer's block of the Hessian: where the curvature is."
-        sections.append(Section("Curvature by layer", figures=[(_draw_layers(found), caption)]))
+        ends = [(layer.name, f"from {layer.smallest} to {layer.largest}") for layer in found.layers if layer.largest]
+        sections.append(Section("Curvature by layer", table=ends, figures=[(_draw_layers(found), caption)]))
     sections.append(Section("All numbers", table=found.table()))
     versions = environment()
     packages = ", ".join(f"{name} {version}" for name, version in versions["versions"].items())
