@@ -66,3 +66,17 @@ def test_exactly_k_of_all_arrays_together(x32, k):
         np.testing.assert_array_equal(
             np.flatnonzero(chosen & (np.abs(every) == value)), np.flatnonzero(np.abs(every) == value)[:count]
         )
+
+
+def test_ties_are_counted_across_the_blocks_of_large_arrays(x32):
+    rng = np.random.default_rng(5)
+    arrays = [np.float32(rng.integers(-4, 5, shape)) for shape in ((300, 500), (2**16,))]
+    order = np.argsort(-np.abs(np.concatenate(arrays, axis=None)), kind="stable")
+    for k in (0, 1, 20_000, 32_000, 90_000, len(order)):
+        masks = jax.jit(largest_of_all)(arrays, k)
+        np.testing.assert_array_equal(np.flatnonzero(np.concatenate(masks, axis=None)), np.sort(order[:k]))
+
+
+def test_no_array_is_copied(x32):
+    array = jax.ShapeDtypeStruct((1000, 5000), jnp.float32)
+    assert jax.jit(largest_of_all).lower([array], 7).compile().memory_analysis().temp_size_in_bytes < 2 * array.size

@@ -254,9 +254,8 @@ def _check_where(where: Any) -> None:
 def _on(point: PyTree, chosen: dict[str, tuple[Any, int]], masks: Sequence[Array]) -> PyTree:
     """The masks in the places of their arrays, and True for all others."""
     leaves, structure = jax.tree.flatten(point)
-    full: list[Any] = [jnp.ones(leaf.shape, bool) for leaf in leaves]
-    for (_, i), mask in zip(chosen.values(), masks, strict=True):
-        full[i] = mask
+    given = {i: mask for (_, i), mask in zip(chosen.values(), masks, strict=True)}
+    full = [given[i] if i in given else jnp.ones(leaf.shape, bool) for i, leaf in enumerate(leaves)]
     return jax.tree.unflatten(structure, full)
 
 
@@ -356,7 +355,7 @@ def _uses(rebuild: Callable[[PyTree], Any], point: PyTree, x: Array) -> PyTree:
 def _census(chosen: Any, masks: Sequence[Array], uses: PyTree | None) -> tuple[PrunedLayer, ...]:
     layers = []
     for (name, (leaf, i)), mask in zip(chosen.items(), masks, strict=True):
-        row = PrunedLayer(name, int(jnp.sum(mask)), leaf.size)
+        row = PrunedLayer(name, int(np.count_nonzero(np.asarray(mask))), leaf.size)  # JAX would copy it as integers
         if uses is not None:
             times = np.asarray(jax.tree.leaves(uses)[i], np.float64)
             row = row._replace(products=round(times[np.asarray(mask)].sum()), all_products=round(times.sum()))

@@ -7,11 +7,12 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jaxtyping import Array, Bool, Float, Int
+from jaxtyping import Array, Bool, Float
 
 __all__ = ["largest_of_all", "threshold_of_largest"]
 
 _INTEGERS = {2: jnp.int16, 4: jnp.int32, 8: jnp.int64}
+_BLOCK = 2**16  # entries that are looked at together; what is computed from them stays in the cache
 
 
 def threshold_of_largest(a: Array, k: Any, axis: int) -> Array:
@@ -32,33 +33,56 @@ def threshold_of_largest(a: Array, k: Any, axis: int) -> Array:
 def largest_of_all(arrays: Sequence[Float[Array, ...]], k: Any) -> list[Bool[Array, ...]]:
     """Masks of the k entries of largest magnitude among those of all arrays together, which have one dtype.
 
-    Of equal entries the first ones are taken, so that there are exactly k. `k` may be traced, and 0.
+    Of equal entries the first ones are taken, so that there are exactly k. `k` may be traced, and 0. Nothing
+    as large as an array is made but its mask.
     """
-    bits = [_bits(a) for a in arrays]
     counted = jnp.int64 if jax.config.read("jax_enable_x64") else jnp.int32
 
     def count(level: Array) -> Array:
-        return sum((jnp.sum(_in_rows(b >= level), dtype=counted) for b in bits), start=jnp.zeros((), counted))
+        def add(found: Array, bits: Array, _: Any) -> Array:
+            # Floats are added twice as fast, and are exact within a block.
+            return found + jnp.sum(bits >= level, dtype=jnp.float32).astype(counted)
 
-    highest, total = jnp.max(jnp.stack([jnp.max(b) for b in bits])) + 1, jnp.asarray(sum(b.size for b in bits), counted)
+        return _over_blocks(add, jnp.zeros((), counted), arrays)
+
+    zero, total = _bits(jnp.zeros((), arrays[0].dtype)), jnp.asarray(sum(a.size for a in arrays), counted)
+    highest = _over_blocks(lambda most, bits, _: jnp.maximum(most, jnp.max(bits)), zero, arrays) + 1
     level = _bits(_bisected(highest, count, total, jnp.maximum(k, 1), arrays[0].dtype))
     level = jnp.where(jnp.asarray(k) > 0, level, highest)
 
-    def first_ones() -> list[Array]:
-        masks, left = [], k - count(level + 1)  # how many of the entries at the threshold are wanted
-        for b in bits:
-            ties = (b == level).ravel()
-            masks.append((b > level) | (ties & (jnp.cumsum(ties, dtype=counted) <= left)).reshape(b.shape))
-            left = left - jnp.sum(ties, dtype=counted)
-        return masks
+    def mark(carry: tuple[Array, Array], bits: Array, first: Any) -> tuple[Array, Array]:
+        mask, left = carry
 
-    return jax.lax.cond(count(level) == k, lambda: [b >= level for b in bits], first_ones)
+        def with_ties() -> tuple[Array, Array]:
+            ties = jnp.cumsum(bits == level, dtype=counted)
+            return (bits > level) | ((bits == level) & (ties <= left)), left - ties[-1]
+
+        kept, rest = jax.lax.cond((left > 0) & jnp.any(bits == level), with_ties, lambda: (bits > level, left))
+        return jax.lax.dynamic_update_slice(mask, kept, (first,)), rest
+
+    masks, left = [], k - count(level + 1)  # how many of the entries at the threshold are wanted
+    for a in arrays:
+        mask, left = _over_blocks(mark, (jnp.zeros(a.size, bool), left), [a])
+        masks.append(mask.reshape(a.shape))
+    return masks
 
 
-def _in_rows(mask: Bool[Array, ...]) -> Int[Array, ...]:
-    """How many are True in each row. As long as floats are exact, they are added twice as fast."""
-    dtype = jnp.float32 if mask.ndim and mask.shape[-1] < 2**24 else jnp.int32
-    return jnp.sum(mask.astype(dtype), axis=-1 if mask.ndim else None).astype(jnp.int32)
+def _over_blocks(step: Callable[[Any, Array, Any], Any], carry: Any, arrays: Sequence[Array]) -> Any:
+    """`carry = step(carry, bits, first)` for each block of each array, where `first` is the place of its first entry.
+
+    XLA stores all terms of a sum before it adds them, so that a count over a whole array would take a copy of it.
+    """
+    for a in arrays:
+        whole, rest = divmod(a.size, _BLOCK)
+
+        def block(i: Any, carry: Any, a: Array = a, size: int = _BLOCK) -> Any:
+            return step(carry, _bits(jax.lax.dynamic_slice(a.ravel(), (i * _BLOCK,), (size,))), i * _BLOCK)
+
+        if whole:
+            carry = jax.lax.fori_loop(0, whole, block, carry)
+        if rest:
+            carry = block(whole, carry, size=rest)
+    return carry
 
 
 def _bits(a: Array) -> Array:
