@@ -39,6 +39,58 @@ def test_hats_interpolate_between_the_points_of_the_grid(x64):
     np.testing.assert_allclose(network(points)[:, 0], points.prod(1) + 2 * points[:, 0], atol=1e-5)
 
 
+def outputs(network, x):
+    for weights, bias in zip(network.weights[:-1], network.biases[:-1], strict=True):
+        x = np.maximum(x @ weights.T + bias, 0)
+    return (x @ network.weights[-1].T + network.biases[-1])[:, 0]
+
+
+def test_polynomials_of_a_degree_below_the_smoothness_are_reproduced():
+    def cubic(p):
+        return 1 - 3 * p[0] + p[0] * p[1] - 5 * p[0] ** 2 * p[1] + 2 * p[1] ** 3
+
+    points = (X[:, :2] + 1) / 2
+    np.testing.assert_allclose(
+        outputs(hat_network(cubic, 2, 2, 20, smoothness=3.5), points), cubic(points.T), atol=1e-9
+    )
+    assert not outputs(hat_network(lambda p: 0, 2, 1, smoothness=2), points).any()
+
+
+def test_the_error_for_a_cube_is_the_mean_of_the_two_remainders():
+    x = np.linspace(0, 1, 101)
+    t, made = 4 * x % 1, outputs(hat_network(lambda p: p[0] ** 3, 1, 4, 20, smoothness=3), x[:, None])
+    np.testing.assert_allclose(x**3 - made, ((1 - t) * t**3 + t * (t - 1) ** 3) / 4**3, atol=1e-10)
+
+
+@pytest.mark.parametrize(
+    ("smoothness", "fn"), [(2.5, lambda p: p[0] ** 2.5), (3, lambda p: np.e ** p[0]), (4, lambda p: np.e ** p[0])]
+)
+def test_the_error_falls_with_the_power_of_the_smoothness(smoothness, fn):
+    x = np.linspace(0, 1, 1001)[:, None]
+    coarse, fine = (
+        np.abs(outputs(hat_network(fn, 1, m, 20, smoothness=smoothness), x) - fn(x.T)).max() for m in (8, 16)
+    )
+    assert np.log2(coarse / fine) == pytest.approx(smoothness, abs=0.1)  # values alone give 2
+
+
+def test_what_has_no_taylor_polynomials_is_refused():
+    for changed, words in [
+        ({"fn": lambda p: p[0] ** 0.5}, "^fn: .* finite derivatives"),
+        ({"fn": lambda p: np.sin(p[0])}, "^fn: .* JAX has to differentiate"),
+        ({"smoothness": 7}, "^smoothness: got 7"),
+        ({"dimension": 12, "intervals": 1}, "^intervals: .* of memory"),
+    ]:
+        with pytest.raises(fl.InputError, match=words):
+            hat_network(**{"fn": np.sum, "dimension": 1, "smoothness": 2, **changed})
+
+
+@pytest.mark.parametrize("start", [[], [1.0], [(np.ones((2, 4)), None), (np.ones((1, 3)), None)]])
+def test_a_malformed_list_is_named_as_the_start(start):
+    with pytest.raises(fl.InputError, match="^start") as caught:
+        sparse_relu(X, X[:, 0], start=start)
+    assert caught.value.argument.startswith("start")
+
+
 def test_a_fit_in_any_units_comes_back_as_the_model_that_it_began_with():
     y = np.abs(X[:, 0]) + X[:, 1]
     start = eqx.nn.MLP(4, 1, 12, 1, key=jax.random.key(0))

@@ -107,13 +107,14 @@ def as_network(model: Any) -> Any:
 
 @contextlib.contextmanager
 def model_named(argument: str) -> Generator[None]:
-    """Inside of it, errors about `model` name this argument instead."""
+    """Inside of it, errors about `model`, or about its list of `layers`, name this argument instead."""
     try:
         yield
     except InputError as error:
-        if error.argument.startswith("model"):
-            error.args = (argument + str(error).removeprefix("model"),)
-            error.argument = argument + error.argument.removeprefix("model")
+        for old in ("model", "layers"):
+            if error.argument.startswith(old):
+                error.args = (argument + str(error).removeprefix(old),)
+                error.argument = argument + error.argument.removeprefix(old)
         raise
 
 
