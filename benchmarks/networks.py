@@ -3,13 +3,15 @@
     python benchmarks/networks.py [--torch ENV/bin/python] [--conv-sv FOLDER]
 
 PyTorch, `torchattacks`, `auto_LiRPA` and `rebasin` run in an environment of their own; `conv-sv` is the
-authors' repository.
+authors' repository. Times are those of the processor, the least of several, with one thread.
 """
 
 from __future__ import annotations
 
 import argparse
+import functools
 import sys
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -24,6 +26,8 @@ LAYERS = [
     for a, b in zip(SIZES, SIZES[1:], strict=False)
 ]
 ROWS, LABELS = DRAW.random((500, 64), dtype=np.float32), DRAW.integers(0, 10, 500)
+
+compare = functools.partial(timing.compare, clock=time.process_time)
 
 
 def conv_sv(folder: str) -> Callable[[], Any]:
@@ -50,9 +54,12 @@ def peer(name: str) -> Callable[[], Any]:
 
     torch.set_num_threads(1)
     if name == "prune":
+        arrays = [torch.randn(1000, 5000) for _ in range(2)]
 
         def run() -> None:
-            layers = [torch.nn.Linear(5000, 1000, bias=False) for _ in range(2)]
+            layers = [torch.nn.Module() for _ in arrays]
+            for layer, array in zip(layers, arrays, strict=True):
+                layer.weight = torch.nn.Parameter(array)
             prune.global_unstructured([(a, "weight") for a in layers], prune.L1Unstructured, amount=0.9)
 
         return run
@@ -106,7 +113,7 @@ def main() -> None:
     parser.add_argument("--serve", nargs=1)
     options = parser.parse_args()
     if options.serve:
-        return timing.serve(peer(*options.serve))
+        return timing.serve(peer(*options.serve), time.process_time)
 
     import equinox as eqx
     import jax
@@ -126,7 +133,8 @@ def main() -> None:
         runs = {"ours": lambda: jax.block_until_ready(values(KERNEL))}
         if options.conv_sv:
             runs["conv-sv"] = conv_sv(options.conv_sv)
-        timing.compare("singular values, 3 x 3 x 64 x 64 on 32 x 32", runs, {}, 5)
+        compare("singular values, 3 x 3 x 64 x 64 on 32 x 32", runs, {}, 5)
+        timing.profile("singular values", runs["ours"])
         norm = float(values(KERNEL)[0])
     layer = eqx.nn.Conv2d(64, 64, 3, padding=1, key=jax.random.key(0))
     layer = eqx.tree_at(lambda a: a.weight, layer, jnp.asarray(KERNEL.transpose(3, 2, 0, 1) * 2.04 / norm, jnp.float32))
@@ -135,7 +143,7 @@ def main() -> None:
 
     weights = [jnp.asarray(DRAW.standard_normal((1000, 5000), np.float32)) for _ in range(2)]
     runs = {"ours": lambda: jax.block_until_ready(prune(weights, 0.9).model)}
-    timing.compare("90% of 10 million weights pruned", runs, peers("prune"), 5)
+    compare("90% of 10 million weights pruned", runs, peers("prune"), 5)
 
     network, labels = dense_network(LAYERS), jnp.asarray(LABELS)
 
@@ -152,7 +160,7 @@ def main() -> None:
         "ours": lambda: jax.block_until_ready(worst_inputs(loss, ROWS, 0.05)),
         "40 gradients": lambda: jax.block_until_ready(gradients(ROWS)),
     }
-    timing.compare("40 steps of attack on 500 rows", runs, peers("attack"), 7)
+    compare("40 steps of attack on 500 rows", runs, peers("attack"), 7)
 
     hidden, first = [], ROWS
     for weights, bias in LAYERS[:-1]:
@@ -172,14 +180,12 @@ def main() -> None:
         np.mean(order[found][on] == np.flatnonzero(on)) for order, found, on in zip(orders, match(), alive, strict=True)
     ]
     print(f"ours: living units matched to themselves {np.round(right, 2)}")
-    timing.compare("units of 200 + 200 matched", {"ours": match}, peers("permutation"), 3)
+    compare("units of 200 + 200 matched", {"ours": match}, peers("permutation"), 3)
 
     bounds = jax.jit(jax.vmap(lambda x: linear_bounds(network, x, 0.02)))
     low, high = bounds(ROWS)
     print(f"ours: mean width {float(jnp.mean(high - low)):.6g}")
-    timing.compare(
-        "CROWN bounds of 500 rows", {"ours": lambda: jax.block_until_ready(bounds(ROWS))}, peers("bounds"), 3
-    )
+    compare("CROWN bounds of 500 rows", {"ours": lambda: jax.block_until_ready(bounds(ROWS))}, peers("bounds"), 3)
 
 
 if __name__ == "__main__":

@@ -65,14 +65,14 @@ def profile(title: str, run: Callable[[], Any], most: int = 8) -> None:
     report(f"profile: {title}", {name: round(100 * ns / spent.total()) for name, ns in spent.most_common(most)})
 
 
-def serve(run: Callable[[], Any]) -> None:
+def serve(run: Callable[[], Any], clock: Callable[[], float] = time.perf_counter) -> None:
     """In a peer's process: run once for each line of standard input, and answer with the seconds."""
     run()
     print("ready", flush=True)
     for _ in sys.stdin:
-        began = time.perf_counter()
+        began = clock()
         run()
-        print(time.perf_counter() - began, flush=True)
+        print(clock() - began, flush=True)
 
 
 class Peer:
@@ -94,14 +94,20 @@ class Peer:
         self.process.wait()
 
 
-def compare(title: str, ours: dict[str, Callable[[], Any]], peers: dict[str, Peer], rounds: int) -> None:
+def compare(
+    title: str,
+    ours: dict[str, Callable[[], Any]],
+    peers: dict[str, Peer],
+    rounds: int,
+    clock: Callable[[], float] = time.perf_counter,
+) -> None:
     """Print the least seconds of each, in turn, and their ratios to the first."""
 
     def timed(run: Callable[[], Any]) -> Callable[[], float]:
         def seconds() -> float:
-            began = time.perf_counter()
+            began = clock()
             run()
-            return time.perf_counter() - began
+            return clock() - began
 
         run()
         return seconds
