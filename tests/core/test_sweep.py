@@ -1,5 +1,6 @@
 """`sweep`: lanes against single runs."""
 
+import signal
 import subprocess
 import sys
 
@@ -125,6 +126,7 @@ def test_minibatches_and_records_between_passes(x64):
     solvers = [fl.optimizer(optax.sgd, learning_rate=rate) for rate in (0.01, 0.05)]
     swept = fl.sweep(problem, np.zeros(3), solvers, keys=[0, 1], steps=23, stop=None)
     assert list(swept.history["step"]) == [0, 5, 10, 15, 20]
+    np.testing.assert_allclose(swept.cost, np.full((2, 2), 23 * 8 / 40))
     for i in range(2):
         for j in range(2):
             alone = fl.minimize(problem, np.zeros(3), solvers[i], key=j, steps=23, stop=None)
@@ -199,3 +201,65 @@ def test_the_best_solver_is_marked(x64):
     assert [row[:3] for row in marked] == [["*", "learning_rate", "0.1"]]
     assert float(marked[0][3]) == pytest.approx(3 * 0.8**40, rel=1e-5)  # xₜ = (1 − 2η)ᵗ x₀
     assert sum("learning_rate" in line for line in lines) == 3
+
+
+def bowl(x):
+    return jnp.sum(x**2)
+
+
+SGDS = [fl.optimizer(optax.sgd, learning_rate=rate) for rate in (0.25, 0.1)]  # a step multiplies x by 0.5 and by 0.8
+
+
+class Starts(eqx.Module):
+    scale: jax.Array
+
+    def draw(self, key):
+        return self.scale * jax.random.key_data(key)[1]  # the seed
+
+
+def test_metrics_and_cost_of_starts_that_a_method_draws(x64, tmp_path):
+    draw, given = Starts(jnp.ones(3)).draw, {"keys": (1, 2, 6), "metrics": {"held out": lambda x: float(x[0])}}
+    swept = fl.sweep(bowl, draw, SGDS, steps=2, **given)
+    np.testing.assert_allclose(swept.metrics["held out"], np.outer([0.25, 0.64], [1, 2, 6]))
+    head, *rows = str(swept).splitlines()[1:4]
+    assert head.endswith("cost  held out") and [row.split()[-2:] for row in rows] == [["3", "0.5"], ["3", "1.28"]]
+    fl.save(tmp_path / "swept", swept)
+    assert str(fl.load(tmp_path / "swept")) == str(swept)
+    assert fl.race(bowl, draw, {"sgd": SGDS[0]}, cost=3, **given).metrics["sgd"] == {"held out": (0.25, 0.5, 1.5)}
+
+
+def test_a_metric_gets_the_model_of_a_single_solver(x64):
+    metrics = {"drawn": lambda model: model.draw(jax.random.key(2))[0]}
+    swept = fl.sweep(lambda model: bowl(model.scale), Starts(jnp.ones(3)), SGDS[0], steps=2, metrics=metrics)
+    assert swept.metrics["drawn"] == 0.5 and "drawn" in str(swept)
+
+
+@pytest.mark.parametrize("metrics", [bowl, {1: bowl}, {"a": 1.0}, {"a": lambda x: x}, {"a": lambda x: None}])
+def test_bad_metrics_are_refused_before_the_run(metrics, x64, monkeypatch):
+    monkeypatch.setattr("fallline.core.pacing.in_chunks", None)
+    for run, solvers in ((fl.sweep, SGDS), (fl.race, {"sgd": SGDS})):
+        with pytest.raises(fl.InputError, match="^metrics"):
+            run(bowl, jnp.ones(3), solvers, metrics=metrics)
+
+
+def test_a_time_limit_ends_all_lanes(x64):
+    for _ in range(2):  # the second time without compiling
+        swept = fl.sweep(jnp.sum, jnp.zeros(3), SGDS, steps=10**9, stop=fl.time_limit(0.3))
+    assert (swept.status.code == fl.Ending.BUDGET).all() and swept.seconds >= 0.3 and swept.steps[0] == swept.steps[1]
+    np.testing.assert_allclose(swept.x[:, 0], -swept.steps * np.array([0.25, 0.1]))
+
+
+def test_ctrl_c_keeps_the_points_and_their_metrics(x64, monkeypatch):
+    shown = []
+
+    def update(bar, step, words):
+        shown.append((step, words))
+        if len(shown) == 2:
+            signal.raise_signal(signal.SIGINT)
+
+    monkeypatch.setattr("fallline.core.progress.Bar.update", update)
+    monkeypatch.setattr("fallline.core.pacing.CHUNK_SECONDS", 0.0)
+    swept = fl.sweep(bowl, jnp.ones(3), SGDS, keys=range(3), metrics={"first": lambda x: x[0]})
+    assert (swept.status.code == fl.Ending.INTERRUPTED).all()
+    np.testing.assert_allclose(swept.metrics["first"][:, 0], [0.25, 0.64])
+    assert shown[0] == (1, "0 of 6 lanes have ended") and shown[-1] == (2, "metrics of lane 6 of 6")

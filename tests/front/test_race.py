@@ -346,6 +346,17 @@ def test_interrupt_returns_the_runs_that_were_begun(x64):
     assert "interrupted" in str(result)
 
 
+def test_seconds_limit_the_race_and_a_rule_each_run(x64):
+    endless = (jnp.sum, START, {"first": sgd(), "second": sgd()})
+    result = fl.race(*endless, cost=1e9, steps=10**9, seconds=0.2)
+    assert result.interrupted and list(result.solutions) == ["first"] and "race was interrupted" in str(result)
+    assert not fl.race(*endless, cost=3, seconds=1000).interrupted
+    each = fl.race(*endless, cost=1e9, steps=10**9, stop=fl.time_limit(0.2))
+    assert [run.status.met for (run,) in each.solutions.values()] == ["time_limit(0.2)"] * 2
+    with pytest.raises(fl.InputError, match="seconds: got 0"):
+        fl.race(*endless, seconds=0)
+
+
 def test_the_bar_counts_runs(x64, monkeypatch):
     from fallline.core import pacing, progress
     from fallline.front import race

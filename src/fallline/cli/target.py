@@ -25,6 +25,7 @@ from ..core.problem import Problem
 from ..core.solution import Solution
 from ..core.solver import Solver
 from ..core.stopping import StoppingRule
+from ..core.sweep import draws_starts
 from ..front.registry import catalog
 from ..problems import PROBLEMS, Instance, instance, options
 from ..report.points import load_point
@@ -68,7 +69,7 @@ class Target:
     def start(self, key: Array) -> PyTree | None:
         """The problem's own starting point, if it has one."""
         # A model may be callable too; unlike a function it is a pytree with leaves of its own.
-        if not (callable(self.begin) and jax.tree_util.all_leaves([self.begin])):
+        if not draws_starts(self.begin):
             return self.begin
         try:
             return self.begin(key)

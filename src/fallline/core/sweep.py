@@ -12,11 +12,15 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import operator
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
+from itertools import zip_longest
+from types import MappingProxyType
 from typing import Any
 
+import equinox as eqx
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -30,17 +34,42 @@ from .host_calls import host_errors
 from .problem import Problem
 from .program import Static
 from .progress import Bar, check_progress, compile_clock, interruptible, warn_if_uninterruptible
+from .records import aligned
 from .setup import Setup, check_key, prepare
 from .solution import Solution
 from .solver import Solver, differences, with_array_numbers
 from .status import Ending, Status
 from .stopping import StoppingRule
 
-__all__ = ["sweep"]
+__all__ = ["Sweep", "check_metrics", "draws_starts", "metrics_at", "minibatch_share", "sweep"]
 
 _CHUNK_ENTRIES = 2**21  # numbers in the records of one chunk
 _HISTORY_ENTRIES = 2**25  # numbers in the history of the whole sweep
 _AXES = Settings(0, None, None)  # type: ignore[arg-type]  # each lane has a key of its own
+
+
+class Sweep(Solution):
+    """The `Solution` of a sweep, with two more fields that have a number for each lane.
+
+    **Fields:**
+    - `cost`: of the oracle calls that the method made itself, in gradients, as in a race; None where the problem
+      has no price for one of them.
+    - `metrics`: by name, the value of each metric at the final point.
+    """
+
+    cost: Any = None
+    metrics: dict[str, Any] = eqx.field(default_factory=dict)
+
+    def _table(self) -> list[str]:
+        columns = [
+            (name, *(f"{median:.6g}" for median in np.median(np.reshape(found, (len(self.lanes), -1)), axis=1)))
+            for name, found in (("cost", self.cost), *self.metrics.items())
+            if found is not None
+        ]
+        more = aligned(list(zip(*columns, strict=True)), words=())
+        return [f"{left}  {right}".rstrip() for left, right in zip_longest(super()._table(), more, fillvalue="")]
+
+    __repr__ = Solution.__repr__
 
 
 def sweep(
@@ -55,8 +84,9 @@ def sweep(
     stop: StoppingRule | None | str = "auto",
     record: Sequence[str] | None = None,
     every: int | None = None,
+    metrics: Mapping[str, Callable[[PyTree], Any]] = MappingProxyType({}),
     progress: bool | str = "auto",
-) -> Solution:
+) -> Sweep:
     """Run every solver with every key at the same time. Each of these runs, a "lane", ends by its own stopping rules.
 
     **Arguments:** as for `minimize`, except
@@ -64,11 +94,15 @@ def sweep(
     - `solvers`: a solver, or several that differ only in their numbers.
     - `keys`: seeds or keys, needed where solver or problem is random. Lane `(i, j)` is
       `minimize(problem, x0(keys[j]), solvers[i], key=keys[j])`.
+    - `stop`: the lanes share one clock, so that a `time_limit` holds for the whole sweep, compiling included.
+    - `metrics`: further numbers to show, by name: functions of a point, such as the accuracy on held-out data. They are
+      tried once on the first start, and computed at the end of each lane.
 
     **Returns:** a `Solution` whose arrays have the leading axes `(len(solvers), len(keys))`; a single solver has no
     first axis, and a call without `keys` no second one. Records after the end of a lane are NaN; `history["step"]` is
     shared. A long sweep keeps only every second record, or every fourth, and so on; always the last one, and for up to
     about 4,000 lanes the one with the lowest value of each. The first Ctrl-C returns the current points.
+    It also has the `metrics` of each lane, by name, and the `cost` of its method's oracle calls, in gradients.
 
     **Raises:** `InputError` before anything is compiled where an argument cannot be used.
     """
@@ -81,7 +115,7 @@ def sweep(
     seeds: list[Any] = [None] if keys is None else [check_key(key, "the sweep") for key in _list("keys", keys)]
     if not seeds:
         raise InputError("keys", "none", "at least one seed or key")
-    of_a_key = callable(x0) and jax.tree_util.all_leaves([x0])  # a model is callable too, but a pytree with leaves
+    of_a_key = draws_starts(x0)
     if of_a_key and keys is None:
         raise InputError("keys", None, "seeds or keys: x0 is a function of a key")
     starts: list[Any] = [x0(key) for key in seeds] if of_a_key else [x0] * len(seeds)
@@ -95,10 +129,54 @@ def sweep(
     xs = jax.tree.map(lambda a: jnp.concatenate([a] * len(rows)), xs)
     lanes_keys = None if first.settings.key is None else jnp.stack(seeds * len(rows))
     settings = dataclasses.replace(first.settings, key=lanes_keys)
-    lanes = _Lanes(first, solver, settings, xs, len(rows) * len(seeds), differences(rows) if several else ())
+    check_metrics(metrics, first)
+    labels = differences(rows) if several else (rows[0].name,) if metrics else ()
+    lanes = _Lanes(first, solver, settings, xs, len(rows) * len(seeds), labels)
     shape = ((len(rows),) if several else ()) + (() if keys is None else (len(seeds),))
-    with host_errors():
-        return lanes.run(clock, progress, shape)
+    warn_if_uninterruptible()
+    label = f"{lanes.count} × {first.solver.name}"
+    with host_errors(), interruptible() as interrupted, closing(Bar(label, first.steps, progress)) as bar:
+        swept = lanes.run(clock, shape, bar, interrupted)
+        found = []
+        for lane in np.ndindex(shape) if metrics else ():
+            bar.update(int(swept.steps.max()), f"metrics of lane {len(found) + 1} of {lanes.count}")
+            found.append(metrics_at(metrics, first.rebuild(jax.tree.map(operator.itemgetter(lane), swept.state.x))))
+    measured = {name: np.reshape([one[name] for one in found], shape) for name in metrics}
+    return dataclasses.replace(swept, metrics=measured)
+
+
+def draws_starts(x0: Any) -> bool:
+    """Whether `x0` is a function that makes a start of a key.
+
+    A model is callable too, but it is a pytree. So is a bound method of an Equinox module, which counts as a function.
+    """
+    return callable(x0) and (jax.tree_util.all_leaves([x0]) or hasattr(x0, "__self__"))
+
+
+def check_metrics(metrics: Any, setup: Setup) -> None:
+    """Try the metrics on the start, so that no run is lost to one that cannot be used."""
+    if not isinstance(metrics, Mapping) or not all(isinstance(n, str) and callable(f) for n, f in metrics.items()):
+        raise InputError("metrics", repr(metrics), "a dictionary of functions of a point, by name")
+    if metrics:
+        metrics_at(metrics, setup.rebuild(setup.x))
+
+
+def metrics_at(metrics: Mapping[str, Callable[[PyTree], Any]], x: PyTree) -> dict[str, float]:
+    """The value of each metric at a point; an `InputError` names the one that returns no real number."""
+    found = {}
+    for name, metric in metrics.items():
+        value = metric(x)
+        try:
+            found[name] = float(value)
+        except (TypeError, ValueError):
+            raise InputError(f"metrics[{name!r}]", trees.describe(value), "one real number as its result") from None
+    return found
+
+
+def minibatch_share(problem: Any) -> float:
+    """The share of the data that is in one minibatch; 1 where the problem has no minibatches."""
+    batch = getattr(problem, "batch_size", None)
+    return 1.0 if batch is None else batch / problem.size
 
 
 def _list(argument: str, several: Any) -> list[Any]:
@@ -190,8 +268,7 @@ class _Lanes:
         self.plan = dataclasses.replace(setup.plan, keep_last_finite=True)
         self.leaves, self.static = Static.split((setup.problem, solver, settings))
 
-    def run(self, clock: float, progress: bool | str, shape: tuple[int, ...]) -> Solution:
-        warn_if_uninterruptible()
+    def run(self, clock: float, shape: tuple[int, ...], bar: Bar, interrupted: Callable[[], bool]) -> Sweep:
         setup, plan, every = self.setup, self.plan, int(self.setup.settings.every)
         compiled_before = compile_clock.seconds
         entries = self.count * max(len(plan.record), 1)  # of one record
@@ -213,15 +290,13 @@ class _Lanes:
 
         pace = pacing.pace_of(self.static, plan, trees.signature((self.leaves, self.xs)))
         pace.start()
-        label = f"{self.count} × {setup.solver.name}"
-        with interruptible() as interrupted, closing(Bar(label, setup.steps, progress)) as bar:
-            steps = 0 if ended.all() else setup.steps
-            for step in pacing.in_chunks(advance, 0, steps, every, rows, history, pace):
-                ended = np.asarray(carry.monitor.code) > Ending.RUNNING
-                bar.update(step, f"{int(np.sum(ended))} of {self.count} lanes have ended")
-                interrupted_at = interrupted()
-                if ended.all() or interrupted_at:
-                    break
+        steps = 0 if ended.all() else setup.steps
+        for step in pacing.in_chunks(advance, 0, steps, every, rows, history, pace):
+            ended = np.asarray(carry.monitor.code) > Ending.RUNNING
+            bar.update(step, f"{int(np.sum(ended))} of {self.count} lanes have ended")
+            interrupted_at = interrupted()
+            if ended.all() or interrupted_at:
+                break
         end = _settle(self.leaves, carry, static=self.static)
         return self._solution(carry, end, history, shape, clock, compiled_before, interrupted_at)
 
@@ -234,7 +309,7 @@ class _Lanes:
         clock: float,
         compiled_before: float,
         interrupted: bool,
-    ) -> Solution:
+    ) -> Sweep:
         def lanes(tree: Any) -> Any:
             return jax.tree.map(lambda a: a.reshape(shape + a.shape[1:]), tree)
 
@@ -252,7 +327,9 @@ class _Lanes:
             lanes(ending), lanes(steps), lanes(np.asarray(end.test)), self.setup.names, self.setup.solver.name
         )
         elapsed = time.perf_counter() - clock
-        return Solution(
+        problem, own = self.setup.problem, jax.tree.map(np.asarray, end.state.calls)
+        priced = own.counts.keys() <= problem.prices.keys()
+        return Sweep(
             self.setup.rebuild(lanes(end.state.x)),
             lanes(end.measures),
             status,
@@ -264,4 +341,5 @@ class _Lanes:
             state=lanes(end.state),
             aux=lanes(end.aux),
             lanes=self.labels,
+            cost=lanes(np.zeros(self.count) + own.cost(problem.prices, minibatch_share(problem))) if priced else None,
         )

@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import itertools
+import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from types import MappingProxyType
@@ -33,6 +34,7 @@ from ..core.solution import Solution
 from ..core.solver import Solver, differences
 from ..core.status import Ending
 from ..core.stopping import OwnBudget, StoppingRule
+from ..core.sweep import check_metrics, draws_starts, metrics_at, minibatch_share
 from .trust_region import trust_region
 
 __all__ = ["COLUMNS", "Curve", "Race", "Row", "race"]
@@ -99,14 +101,14 @@ class Race:
     """The outcome of a race.
 
     **Fields:**
-    - `solutions`: for each solver the `Solution` of each key, in the order of `keys`. After Ctrl-C only those of the
-      runs that had started.
+    - `solutions`: for each solver the `Solution` of each key, in the order of `keys`. If `interrupted`, only those of
+      the runs that had started.
     - `keys`: as passed to `race`.
     - `cost`: what each run could spend, in gradients.
     - `weights`, `minibatch_share`: the price of one call of each oracle; a minibatch costs its weight times its share
       of the data.
     - `measure`: the name of what is compared, the problem's first measure.
-    - `interrupted`: whether Ctrl-C ended the race early.
+    - `interrupted`: whether Ctrl-C or the limit on `seconds` ended the race early.
     - `metrics`: for each solver and metric its value at the end of each run.
     """
 
@@ -213,6 +215,8 @@ class Race:
             f"lowest {self.measure} within cost {self.cost:g} ({weights}), {keys} {'key' if keys == 1 else 'keys'}"
         ]
         lines += aligned([self.columns, *(row.in_words() for row in self.table())], _WORDS)
+        if self.interrupted:
+            lines[0] += "; the race was interrupted before all runs had ended"
         return "\n".join(lines)
 
     def __repr__(self) -> str:
@@ -239,6 +243,7 @@ def race(
     has_aux: bool = False,
     stop: StoppingRule | None = None,
     steps: int = 1_000_000,
+    seconds: float | None = None,
     metrics: Mapping[str, Callable[[PyTree], Any]] = MappingProxyType({}),
     progress: bool | str = "auto",
 ) -> Race:
@@ -254,9 +259,11 @@ def race(
       product 2 and a minibatch 1 times its share of the data; the problem's `prices` hold those of other oracles.
       Only the calls of the method itself count, not those of the loop for the records.
     - `keys`: seeds or keys; every solver runs with each of them.
-    - `stop`: a rule that may end a run earlier; with None only a method's own test does.
+    - `stop`: a rule that may end a run earlier; with None only a method's own test does. A `time_limit` in it holds
+      for each run anew.
+    - `seconds`: a time limit for the whole race, compiling included, which ends it as Ctrl-C does.
     - `metrics`: further numbers to show, by name: functions of a point, such as the accuracy on held-out data. They are
-      computed at the end of each run.
+      tried once on the first start, and computed at the end of each run.
     - `progress`: one bar for the whole race.
 
     Where a method does not compute the value itself, for example with minibatches, it is known at the records only:
@@ -272,31 +279,35 @@ def race(
     check_positive("cost", cost)
     check_progress(progress)
     keys = _check_keys(keys)
-    if not isinstance(metrics, Mapping) or not all(map(callable, metrics.values())):
-        raise InputError("metrics", repr(metrics), "a dictionary of functions of a point, by name")
+    if seconds is not None:
+        check_positive("seconds", seconds)
+    deadline = np.inf if seconds is None else time.perf_counter() + float(seconds)
     solvers, groups = _one_by_one(_usual() if solvers is None else solvers)
     if stop is not None and not isinstance(stop, StoppingRule):
         raise InputError("stop", repr(stop), "a stopping rule, or None")
     seeds = [check_key(key, "the race") for key in keys]
-    # A model may be callable too; unlike a function it is a pytree with leaves of its own.
-    of_a_key = callable(x0) and jax.tree_util.all_leaves([x0])
-    starts: list[Any] = [x0(seed) for seed in seeds] if of_a_key else [x0] * len(seeds)
+    starts: list[Any] = [x0(seed) for seed in seeds] if draws_starts(x0) else [x0] * len(seeds)
     setups = {
         name: prepare(problem, starts[0], solver, args, has_aux, steps, stop, seeds[0], None, None)
         for name, solver in solvers.items()
     }
     bound = next(iter(setups.values())).problem
-    share, measure = _minibatch_share(bound), bound.measures[0]
+    share, measure = minibatch_share(bound), bound.measures[0]
     weights = cost_vector(weights, bound.prices)
     states = {name: state_shapes(setup) for name, setup in setups.items()}
+    check_metrics(metrics, next(iter(setups.values())))
     prices = _prices(weights, share)
     budget: StoppingRule = OwnBudget(float(cost), prices)
     runs: dict[str, list[Solution]] = {}
     over, stopped = 0, False
     with interruptible() as interrupted, closing(Bar("race", len(seeds) * len(solvers), progress)) as bar:
 
-        def tell(seen: Progress) -> None:
+        def must_end() -> bool:
+            return interrupted() or time.perf_counter() >= deadline
+
+        def tell(seen: Progress) -> bool:
             bar.update(over, f"{name}, key {j + 1} of {len(seeds)}: step {seen.step}, {in_words(seen.measures)}")
+            return must_end()
 
         for j, name in itertools.product(range(len(seeds)), solvers):
             done = runs.setdefault(name, [])
@@ -318,19 +329,17 @@ def race(
                     progress=False,
                 )
                 done.append(run)
-                stopped = interrupted() or run.status.ending is Ending.INTERRUPTED
             over += 1
+            stopped = done[-1].status.ending is Ending.INTERRUPTED or (over < len(seeds) * len(solvers) and must_end())
             if stopped:
                 break
-    solutions = {name: tuple(done) for name, done in runs.items()}
-    raced = Race(solutions, keys, float(cost), weights, share, stopped, measure)
-    best = [row.name for row in raced.table()]
-    kept = {min(names, key=best.index) for names in ([n for n in group if n in best] for group in groups) if names}
-    solutions = {name: runs for name, runs in solutions.items() if name in kept}
-    measured = {
-        name: {label: tuple(float(metric(run.x)) for run in runs) for label, metric in metrics.items()}
-        for name, runs in solutions.items()
-    }
+        solutions = {name: tuple(done) for name, done in runs.items()}
+        raced = Race(solutions, keys, float(cost), weights, share, stopped, measure)
+        best = [row.name for row in raced.table()]
+        kept = {min(names, key=best.index) for names in ([n for n in group if n in best] for group in groups) if names}
+        solutions = {name: runs for name, runs in solutions.items() if name in kept}
+        found = {name: [metrics_at(metrics, run.x) for run in runs] for name, runs in solutions.items()}
+    measured = {name: {label: tuple(one[label] for one in found[name]) for label in metrics} for name in found}
     return dataclasses.replace(raced, solutions=solutions, metrics=measured if metrics else {})
 
 
@@ -379,12 +388,6 @@ def _check_solvers(solvers: Any) -> None:
         if not isinstance(solver, Solver):
             expected = "a fallline solver; wrap Optax ones in optimizer(...)"
             raise InputError(f"solvers[{name!r}]", type(solver).__name__, expected)
-
-
-def _minibatch_share(problem: Any) -> float:
-    """The share of the data that is in one minibatch; 1 where the problem has no minibatches."""
-    batch = getattr(problem, "batch_size", None)
-    return 1.0 if batch is None else batch / problem.size
 
 
 def _every(setup: Setup, state: Any, cost: float, minibatch: float) -> int:

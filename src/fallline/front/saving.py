@@ -16,11 +16,12 @@ from ..core.checkpoint import read_arrays, write_arrays
 from ..core.errors import InputError
 from ..core.solution import Solution
 from ..core.status import Status
+from ..core.sweep import Sweep
 from .uncertainty import Uncertainty
 
 __all__ = ["load", "save"]
 
-_RECORDS = {cls.__name__: cls for cls in (Certificate, Solution, Status, Uncertainty)}
+_RECORDS = {cls.__name__: cls for cls in (Certificate, Solution, Status, Sweep, Uncertainty)}
 _PLAIN = (bool, int, float, str)
 _KIND = "solution"
 
