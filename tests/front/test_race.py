@@ -2,6 +2,7 @@
 
 import os
 import signal
+from contextlib import closing
 
 import equinox as eqx
 import jax
@@ -355,6 +356,12 @@ def test_seconds_limit_the_race_and_a_rule_each_run(x64):
     assert [run.status.met for (run,) in each.solutions.values()] == ["time_limit(0.2)"] * 2
     with pytest.raises(fl.InputError, match="seconds: got 0"):
         fl.race(*endless, seconds=0)
+
+
+def test_an_interrupt_in_the_last_chunk_of_a_run_ends_the_race(x64, monkeypatch):
+    monkeypatch.setattr("fallline.core.loop.closing", lambda bar: signal.raise_signal(signal.SIGINT) or closing(bar))
+    result = fl.race(wells, START, PAIR, steps=1)
+    assert result.interrupted and len(result.solutions) == 1
 
 
 def test_the_bar_counts_runs(x64, monkeypatch):

@@ -149,3 +149,5 @@ def interruptible() -> Generator[Callable[[], bool]]:
         yield interrupted
     finally:
         signal.signal(signal.SIGINT, previous)
+    if pressed and getattr(previous, "__code__", None) is handler.__code__:  # an enclosing block must see it too
+        previous(signal.SIGINT, None)
