@@ -54,6 +54,7 @@ def judged(losses=LEVEL, revived=(), dead=0, noise=2, batch=64, penalty=0, edge=
 
 CASES = {
     "sound": ({}, []),
+    "decay beside a loss next to 0": ({"losses": (0.004,) * 4 + (0.9,), "penalty": 0.05}, []),
     "smaller steps gain": ({"losses": JUMPY}, [HIGH]),
     "much noise": ({"losses": JUMPY, "noise": 30}, [BATCH]),
     "some noise, usual batch": ({"losses": JUMPY, "noise": 8}, [HIGH]),

@@ -68,7 +68,6 @@ class Target:
 
     def start(self, key: Array) -> PyTree | None:
         """The problem's own starting point, if it has one."""
-        # A model may be callable too; unlike a function it is a pytree with leaves of its own.
         if not draws_starts(self.begin):
             return self.begin
         try:

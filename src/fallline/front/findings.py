@@ -270,6 +270,8 @@ def _cause(found: Diagnosis, said: str, is_noise: bool, value: float, threshold:
 
 
 def _decay(found: Diagnosis, training: Training) -> list[Finding]:
+    if abs(found.loss.value) < MATTERS * _scale(found):
+        return []  # a loss next to 0 has nothing to gain
     least, gained = HEAVY * abs(found.loss.value), found.uninformed - found.loss.value
     if found.trials and gained > REGAINED * _scale(found) and not _slow(found, training):
         least = min(least, COSTLY * gained)  # on noisy data most of the loss stays, whatever one does
