@@ -33,15 +33,17 @@ def main() -> None:
     model = eqx.nn.MLP(64, 10, 128, 2, key=jax.random.key(0))
     state = ADAM.init(eqx.filter(model, eqx.is_array))
     for share in (0.01, 0.05):
-        monitor, began, spent = fl.Monitor(loss, ADAM, share=share), time.perf_counter(), 0.0
+        monitor, began, spent = fl.Monitor(loss, ADAM, share=share), time.perf_counter(), []
         for batch in itertools.cycle(batches):
             model, state = jax.block_until_ready(step(model, state, batch))
             before = time.perf_counter()
             monitor(model, state, batch)
-            spent += time.perf_counter() - before
+            spent.append(time.perf_counter() - before)
             if before - began - monitor.compiling > SECONDS:
                 break
-        rows = {"share of the time": (spent - monitor.compiling) / SECONDS, "measurements": len(monitor.rows)}
+        rows = {"share of the time": (sum(spent) - monitor.compiling) / SECONDS, "measurements": len(monitor.rows)}
+        rows |= {"of it for measurements": monitor.overhead, "a call without one, us": 1e6 * float(np.median(spent))}
+        rows |= {"a step, us": 1e6 * SECONDS / len(spent)}
         report(f"{SECONDS} s of training", rows | {"compiling apart, s": monitor.compiling}, f"{share}")
 
 

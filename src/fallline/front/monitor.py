@@ -87,7 +87,7 @@ class Monitor:
 
     @property
     def overhead(self) -> float:
-        """The share of the time since the start that was spent here, without compiling."""
+        """The share of the time since the start that was spent on measurements, without compiling."""
         return self._spent / max(time.perf_counter() - self._began - self.compiling, 1e-9)
 
     def __call__(self, model: PyTree, optimizer_state: Any = None, batch: Any = None) -> None:
