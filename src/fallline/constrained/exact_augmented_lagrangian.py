@@ -25,7 +25,7 @@ independent; locally linear, superlinear if θ → 0.
 
 Departures: where the gradients of f or of an equation are shorter than 1 at the start, these are counted in smaller
 units, so that they do not pass for solved. `inner="lu"` solves the system exactly. The run ends where G has nearly
-dependent rows, as the authors' does.
+dependent rows, as the authors' does. The line search allows for the rounding errors of M.
 
 Use it for equality constraints alone, in 64 bits. It needs the dense Hessian, so a few thousand coordinates are the
 limit. It may end at a saddle along the constraints, or at a maximum. For equations `fallline.minimize` begins with it

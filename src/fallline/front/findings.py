@@ -59,14 +59,14 @@ def findings(found: Diagnosis, training: Training) -> list[Finding]:
     """What is wrong, causes before their effects."""
     blocking = blocking_layer(found)
     if blocking is not None:  # then the rest says nothing
-        return [*_inputs(found, training), *_dead(found, blocking, training)]
+        return [*_inputs(training), *_dead(found, blocking, training)]
     # Decay makes weights small, and so steps large beside them. Steps that do damage make weights and penalty large.
     layer = _most_dead(found.layers)
     is_damaged = layer.dead >= KILLED / 2 * layer.units or found.loss.value >= found.uninformed
-    rules = _inputs, _copies, *((_noise, _decay) if is_damaged else (_decay, _noise)), _slow, _curvature
-    if _noise(found, training):  # what large steps have damaged, larger ones may move faster: that is no advice
-        rules = [rule for rule in rules if rule is not _slow]
-    return [finding for rule in rules for finding in rule(found, training)]
+    noise, decay = _noise(found, training), _decay(found)
+    harm = noise + decay if is_damaged else decay + noise
+    slow = [] if noise else _slow(found)  # what large steps have damaged, larger ones may move faster: no advice
+    return [*_inputs(training), *_copies(found, training), *harm, *slow, *_curvature(found)]
 
 
 def _scale(found: Diagnosis) -> float:
@@ -120,7 +120,7 @@ def _size(training: Training, i: int) -> float:
     return float(np.linalg.norm(weights[layer.place]) / np.sqrt(2 * (layer.shape[layer.units] if layer.shape else 1)))
 
 
-def _inputs(_: Diagnosis, training: Training) -> list[Finding]:
+def _inputs(training: Training) -> list[Finding]:
     ratio, said = max(map(_unevenness, *_columns(training.batches)), default=(1.0, ""))  # tokens have no size
     if ratio < UNEVEN:
         return []
@@ -176,7 +176,7 @@ def _is_read(layer: Layer, layers: Sequence[Layer]) -> bool:
     return any(np.any(lengths % width == 0) for lengths in inputs)
 
 
-def _curvature(found: Diagnosis, _: Training) -> list[Finding]:
+def _curvature(found: Diagnosis) -> list[Finding]:
     fall, least = found.descent, max(LOWER * abs(found.loss.value), MATTERS * _scale(found))
     if fall is None or fall.value - 2 * fall.error < least or found.noise_ratio < np.inf:
         return []  # where a slope is left, the way on is downhill
@@ -269,11 +269,11 @@ def _cause(found: Diagnosis, said: str, is_noise: bool, value: float, threshold:
     return Finding(name, said, advice, value, threshold, _MEASURED)
 
 
-def _decay(found: Diagnosis, training: Training) -> list[Finding]:
+def _decay(found: Diagnosis) -> list[Finding]:
     if abs(found.loss.value) < MATTERS * _scale(found):
         return []  # a loss next to 0 has nothing to gain
     least, gained = HEAVY * abs(found.loss.value), found.uninformed - found.loss.value
-    if found.trials and gained > REGAINED * _scale(found) and not _slow(found, training):
+    if found.trials and gained > REGAINED * _scale(found) and not _slow(found):
         least = min(least, COSTLY * gained)  # on noisy data most of the loss stays, whatever one does
     least = max(least, MATTERS * _scale(found))
     if found.penalty is None or not found.penalty > least:
@@ -283,7 +283,7 @@ def _decay(found: Diagnosis, training: Training) -> list[Finding]:
     return [Finding("too much weight decay", said, advice, found.penalty, least, _MEASURED)]
 
 
-def _slow(found: Diagnosis, _: Training) -> list[Finding]:
+def _slow(found: Diagnosis) -> list[Finding]:
     if not found.trials:
         return []
     has_slope = found.noise_ratio < np.inf
