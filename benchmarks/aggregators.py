@@ -15,8 +15,8 @@ import numpy as np
 from timing import interleaved, report
 
 from fallline.distributed.aggregators import Mean, Median, TrimmedMean
-from fallline.parts.codecs import Signs
-from fallline.parts.voting import majority
+from fallline.distributed.codecs import Signs
+from fallline.distributed.voting import majority
 
 M = 1_000_000
 READS = {32: 4, 100: 8}

@@ -18,7 +18,7 @@ from timing import interleaved, profile, report
 
 import fallline as fl
 from fallline.recovery import Convolutions, Pair
-from fallline.recovery.pair_descent import PairDescent, PairFit
+from fallline.recovery.deconvolution.pair_descent import PairDescent, PairFit
 
 SIDE, EXPOSURES, STEPS = 512, 12, 10
 SAMPLES, SYMBOLS, TAPS = 40_000, 500, 50

@@ -13,7 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 from timing import interleaved, report
 
-from fallline.parts.codecs import Signs, TopK
+from fallline.distributed.codecs import Signs, TopK
 
 N = 10_000_000
 K = N // 1000

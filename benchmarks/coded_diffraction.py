@@ -23,7 +23,7 @@ from fallline.recovery import (
     TruncatedPoisson,
     coded_diffraction,
 )
-from fallline.recovery.phase_retrieval import wirtinger
+from fallline.recovery.phase.phase_retrieval import wirtinger
 
 SIDE, PATTERNS, STEPS = 512, 12, 20
 

@@ -20,7 +20,7 @@ from growth import Error, Run, grow  # noqa: E402
 
 import fallline as fl  # noqa: E402
 from fallline import bilevel, blackbox, constrained, online  # noqa: E402
-from fallline.parts.polyhedra import HalfSpace  # noqa: E402
+from fallline.bilevel.polyhedra import HalfSpace  # noqa: E402
 
 Made = tuple[Run, Error | None]
 ROWS = 200  # of the data of two levels

@@ -20,7 +20,7 @@ from timing import report
 
 import fallline as fl
 from fallline.constrained import Constrained, exact_augmented_lagrangian
-from fallline.front.equations import Equations
+from fallline.solvers.equality_constraints import Equations
 
 NAMES = """HS6 BT5 BT9 HS28 BT10 HIMMELBA BT12 HS40 BT3 BT6 BT11 HS7 HS51 SINVALNE BOOTH HS52 HS47 HS48 HS50 HS77
 TRIGON1NE HS78 HS56 HELIXNE HS42 HS79 ORTHREGB GOTTFR HIMMELBE DENSCHNCNE DENSCHNFNE HIMMELBC INTEQNE BT2"""

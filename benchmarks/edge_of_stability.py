@@ -15,8 +15,8 @@ import optax
 from sklearn.datasets import load_digits
 from timing import report
 
-from fallline.front import measuring
-from fallline.front.training import Training
+from fallline.diagnosis import measurements as measuring
+from fallline.diagnosis.training import Training
 
 STEPS, LOOKS, EVERY = 5000, 10, 20
 

@@ -15,7 +15,7 @@ import numpy as np
 from timing import interleaved, report
 
 from fallline.constrained import graph_sto_iht
-from fallline.parts.steiner import Graph, GraphProjection
+from fallline.constrained.steiner import Graph, GraphProjection
 
 NODES = np.arange(256).reshape(16, 16)
 EDGES = np.concatenate([np.stack([grid[:-1].ravel(), grid[1:].ravel()], 1) for grid in (NODES, NODES.T)])

@@ -28,7 +28,7 @@ from timing import interleaved, report
 
 import fallline as fl
 from fallline.recovery import Factors
-from fallline.recovery.matrix_completion import completion_problem, matrix_completion
+from fallline.recovery.low_rank.matrix_completion import completion_problem, matrix_completion
 
 N, RANK, SHARE, TARGET = 1000, 10, 0.1, 1e-9
 CAP = 2000  # steps

@@ -18,7 +18,7 @@ from timing import interleaved, report
 
 import fallline as fl
 from fallline.recovery import Factors, Recovery, StructuredSensing, TwoFactors, structured_sensing
-from fallline.recovery.matrix_sensing import METHODS
+from fallline.recovery.low_rank.matrix_sensing import METHODS
 from fallline.recovery.starts import spectral
 
 RANK, TARGET, SIZES = 5, 1e-6, (128, 256, 512, 1024)

@@ -24,11 +24,11 @@ from networks import LABELS, LAYERS, ROWS, SIZES
 from sklearn.datasets import load_breast_cancer, load_digits
 from timing import interleaved, report
 
+from fallline.core.tracing.example_gradients import gradient_gram
 from fallline.landscape import path_variation, sample_sparse
 from fallline.networks import compact, convex_relu, prune
 from fallline.parts.attack import worst_inputs
 from fallline.parts.dense import DenseNetwork, dense_network
-from fallline.parts.example_gradients import gradient_gram
 from fallline.parts.layers import dense_layers
 
 least = functools.partial(interleaved, rounds=7, warm=1, pick=min, clock=time.process_time)

@@ -15,7 +15,7 @@ import numpy as np
 from growth import Run, grow
 
 from fallline import certify, landscape, networks
-from fallline.parts.activation_patterns import list_patterns
+from fallline.networks.activation_patterns import list_patterns
 from fallline.parts.attack import worst_inputs
 from fallline.parts.linear_bounds import linear_bounds
 

@@ -18,7 +18,7 @@ import scipy.optimize
 from timing import report
 
 import fallline as fl
-from fallline.cli.formula import parse
+from fallline.fitting.formula import parse
 
 EXPONENTIALS = "b1*exp(-b2*x) + b3*exp(-b4*x) + b5*exp(-b6*x)"
 PEAKS = "b1*exp(-b2*x) + b3*exp(-(x-b4)^2/b5^2) + b6*exp(-(x-b7)^2/b8^2)"

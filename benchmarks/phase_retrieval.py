@@ -20,7 +20,7 @@ from timing import interleaved, report
 
 import fallline as fl
 from fallline.recovery import Dense, Recovery
-from fallline.recovery.phase_retrieval import METHODS, phase_retrieval
+from fallline.recovery.phase.phase_retrieval import METHODS, phase_retrieval
 
 N, RATIO, STEPS, ACCURACY = 1000, 6, 20, 1e-5
 THEIRS = {

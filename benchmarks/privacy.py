@@ -19,7 +19,7 @@ from opacus.optimizers import DPOptimizer, DPOptimizerFastGradientClipping
 from opacus.utils.fast_gradient_clipping_utils import DPLossFastGradientClipping
 from timing import interleaved, report
 
-from fallline.parts.privacy import Releases, clipped_gradient, epsilon_of
+from fallline.distributed.privacy import Releases, clipped_gradient, epsilon_of
 
 torch.set_num_threads(1)
 warnings.filterwarnings("ignore", "Full backward hook")

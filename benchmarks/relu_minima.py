@@ -29,7 +29,7 @@ from sklearn.datasets import load_diabetes
 from timing import interleaved, report
 
 import fallline as fl
-from fallline.front.spectrum import dense_hessian
+from fallline.certification.spectrum import dense_hessian
 from fallline.landscape import polish
 
 ROWS, INPUTS, WIDTH = 40, 3, 4

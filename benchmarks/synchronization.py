@@ -23,7 +23,7 @@ from threadpoolctl import threadpool_limits
 from timing import interleaved, profile, report
 
 from fallline.recovery import joint_alignment, phase_synchronization, projected_power, unit_entries
-from fallline.recovery.pairs import Rows
+from fallline.recovery.synchronization.pairs import Rows
 
 TARGET = 1e-12  # of the objective, relative
 

@@ -23,9 +23,9 @@ import optax
 from sklearn.datasets import load_digits
 from timing import report
 
-from fallline.front.measuring import averaged
-from fallline.front.training import Training
-from fallline.parts.extreme_eigenvalues import extreme_eigenvalues
+from fallline.diagnosis.extreme_eigenvalues import extreme_eigenvalues
+from fallline.diagnosis.measurements import averaged
+from fallline.diagnosis.training import Training
 
 SIZES = {1: (784, 1000, 200, 10), 10: (784, 4000, 1700, 10)}
 COUNT, TOLERANCE = 10, 0.01

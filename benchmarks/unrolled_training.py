@@ -24,8 +24,8 @@ from timing import interleaved, report  # noqa: E402
 
 from fallline.parts.nets import Perceptron  # noqa: E402
 from fallline.recovery import Dense, neumann_networks  # noqa: E402
-from fallline.recovery.gram import Gram  # noqa: E402
-from fallline.recovery.neumann_networks import Unrolled  # noqa: E402
+from fallline.recovery.learned.gram import Gram  # noqa: E402
+from fallline.recovery.learned.neumann_networks import Unrolled  # noqa: E402
 
 BLOCKS, BATCH, WIDTH = 6, 32, 128
 STEPS, FEW = 2000, 200

@@ -17,7 +17,6 @@ import fallline
 sys.path.insert(0, str(Path(__file__).parent))
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 import pages
-
 import unchanged
 
 project = "fallline"

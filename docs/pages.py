@@ -17,7 +17,7 @@ import fallline
 from fallline import parts
 from fallline.claims import drawing
 from fallline.claims.evidence import claims_of, committed, is_stale, source_hash
-from fallline.front.registry import catalog
+from fallline.claims.registry import catalog
 from fallline.report import figures, findings
 
 DOCS = Path(__file__).parent

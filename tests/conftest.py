@@ -1,4 +1,4 @@
-"""What all tests share: which of them run, in which precision, and how hard XLA tries."""
+"""What all tests share: their precision, and how hard XLA tries."""
 
 import itertools
 import signal
@@ -8,37 +8,9 @@ import jax
 import numpy as np
 import pytest
 
-import unchanged
-
 # The background of a script ignores Ctrl-C, and would hand that down to what the tests start and interrupt.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
-
-
-def pytest_addoption(parser):
-    parser.addoption("--changed", action="store_true", help="leave out what did not change since it last passed")
-    parser.addoption("--record", action="store_true", help="write what passed, for the next --changed")
-
-
-def pytest_collection_modifyitems(config, items):
-    if config.getoption("changed"):
-        passed = unchanged.read()
-        left_out = [item for item in items if unchanged.is_unchanged(item.nodeid, passed)]
-        config.hook.pytest_deselected(items=left_out)
-        items[:] = [item for item in items if item not in set(left_out)]
-
-
-_outcomes = {}
-
-
-def pytest_runtest_logreport(report):
-    _outcomes[report.nodeid] = _outcomes.get(report.nodeid, True) and not report.failed
-
-
-def pytest_sessionfinish(session, exitstatus):
-    whole = exitstatus in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED)  # not interrupted in the middle
-    if whole and session.config.getoption("record") and not hasattr(session.config, "workerinput"):
-        unchanged.write(_outcomes)
 
 
 @pytest.fixture

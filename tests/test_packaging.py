@@ -18,7 +18,7 @@ import jax
 import pytest
 
 import fallline
-from fallline.front.registry import catalog
+from fallline.claims.registry import catalog
 
 ROOT = Path(__file__).resolve().parent.parent
 BLOCK = re.compile(r"^```python\n(.*?)^```", re.DOTALL | re.MULTILINE)

@@ -8,6 +8,7 @@ import importlib
 import pkgutil
 from typing import TYPE_CHECKING, Any
 
+from .certification.certify import certify, escape
 from .core.calls import Calls
 from .core.certificate import Certificate, Verdict
 from .core.checkpoint import Checkpoint, CheckpointError
@@ -23,13 +24,12 @@ from .core.solver import Solver, State, evaluate
 from .core.status import Ending, Status
 from .core.stopping import below, call_budget, decrease, gradient_norm, residual, time_limit
 from .core.sweep import sweep
-from .front.certify import certify, escape
-from .front.diagnose import Diagnosis, diagnose
-from .front.minimize import minimize
-from .front.monitor import Monitor
-from .front.race import Race, race
-from .front.saving import load, save
-from .front.trust_region import trust_region
+from .diagnosis.diagnose import Diagnosis, diagnose
+from .diagnosis.monitor import Monitor
+from .solvers.minimize import minimize
+from .solvers.race import Race, race
+from .solvers.saving import load, save
+from .solvers.trust_region import trust_region
 
 if TYPE_CHECKING:  # editors and type checkers do not run `__getattr__`
     from . import bilevel as bilevel

@@ -6,7 +6,7 @@ import pytest
 
 import fallline as fl
 from fallline.bilevel import Bilevel, CoupledBilevel, bilevel_penalty, lv_hba
-from fallline.parts.polyhedra import Affine, HalfSpace
+from fallline.bilevel.polyhedra import Affine, HalfSpace
 from fallline.parts.prox import Box
 
 NORMAL = np.array([1.0, -0.5, 1.0, 2.0])

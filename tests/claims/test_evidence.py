@@ -13,7 +13,7 @@ import fallline
 from fallline.claims import evidence as module
 from fallline.claims.claim import Check, Claim, Scale, Verdict, all_of, run
 from fallline.claims.evidence import committed, evidence, is_changed, is_stale, own_hash, source_hash
-from fallline.front.registry import catalog
+from fallline.claims.registry import catalog
 
 ROW = catalog()["diffgrad"]
 

@@ -6,8 +6,8 @@ import zipfile
 import numpy as np
 import pytest
 
+from fallline.claims.registry import catalog
 from fallline.cli import claiming, solving
-from fallline.front.registry import catalog
 
 LOSS = """
 import jax.numpy as jnp

@@ -21,10 +21,10 @@ import optax
 from fallline import Calls, Checkpoint, Ending, InputError, Problem, Solver, minimize
 from fallline.claims.claim import Scale
 from fallline.claims.evidence import claims_of
+from fallline.claims.registry import Entry
 from fallline.core import chunk, pacing
-from fallline.core.program import Static
 from fallline.core.solver import with_array_numbers
-from fallline.front.registry import Entry
+from fallline.core.tracing.program import Static
 
 Tick = Callable[[str], None]
 

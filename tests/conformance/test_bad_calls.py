@@ -10,8 +10,8 @@ import pytest
 
 import fallline as fl
 from conformance.cases import CALLS
+from fallline.claims.registry import catalog
 from fallline.core.errors import FalllineError
-from fallline.front.registry import catalog
 
 BAD = {
     "None": None,

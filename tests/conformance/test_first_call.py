@@ -11,10 +11,10 @@ import pytest
 
 from conformance.cases import CASES
 from fallline import Ending, FiniteSum, minimize, optimizer
+from fallline.claims.registry import Entry, catalog
 from fallline.clustering import KMeans
 from fallline.descent import TargetLoss
 from fallline.distributed.sharded import Sharded
-from fallline.front.registry import Entry, catalog
 
 KINDS = ("transformation", "solver", "round")
 STEPS = 50

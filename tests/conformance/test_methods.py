@@ -17,7 +17,7 @@ from conformance.checks import (
 )
 from fallline.claims.claim import Scale, Verdict, run
 from fallline.claims.evidence import claims_of, committed, is_changed
-from fallline.front.registry import KINDS, catalog
+from fallline.claims.registry import KINDS, catalog
 
 TESTS = Path(__file__).resolve().parent.parent
 # Of the drivers those that are solvers, and so have a case.
@@ -59,9 +59,8 @@ def test_the_row_is_complete_and_everything_has_the_name_of_the_method(name):
     for paragraph in ("Source", "Guarantee", "Departures"):
         assert f"\n\n{paragraph}" in said, f"{name}: the docstring of the module has no paragraph '{paragraph}: …'"
     assert row.source.title in " ".join(said.split()), f"{name}: the module does not name its paper"
-    assert (TESTS / row.room / f"test_{row.snake}.py").is_file(), (
-        f"{name}: no test file tests/{row.room}/test_{row.snake}.py"
-    )
+    tests = TESTS.joinpath(*row.module.split(".")[1:-1], f"test_{row.snake}.py")
+    assert tests.is_file(), f"{name}: no test file {tests}"
 
 
 @pytest.mark.parametrize("name", catalog())

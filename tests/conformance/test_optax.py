@@ -17,8 +17,8 @@ import fallline as fl
 from conformance import optax_cases
 from conformance.cases import OPTAX_CASES
 from conformance.optax_cases import asked, parameters, train
+from fallline.claims.registry import catalog
 from fallline.core.extra_arguments import declared
-from fallline.front.registry import catalog
 
 CASES = pytest.mark.parametrize("name", OPTAX_CASES)
 

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from fallline.constrained import graph_sto_iht
+from fallline.constrained.steiner import Graph, GraphProjection
 from fallline.core.errors import InputError
-from fallline.parts.steiner import Graph, GraphProjection
 
 PLACES = np.arange(64).reshape(8, 8)
 GRID = np.concatenate(

@@ -20,8 +20,8 @@ from fallline.descent.adadagrad import (
     scale_by_adagrad,
     scale_by_adagrad_norm,
 )
+from fallline.descent.batch_size import CoordinateTest, InnerProductTest, NormTest, adapt_batch_size, by_samples
 from fallline.descent.micro_batches import Batch, _few
-from fallline.parts.batch_size import CoordinateTest, InnerProductTest, NormTest, adapt_batch_size, by_samples
 
 N, D = 60, 4
 

@@ -7,8 +7,8 @@ import optax
 import pytest
 
 import fallline as fl
+from fallline.descent.lie_groups import Dense, Diagonal, Kronecker, LowRank, SparseLU, scan, scaw
 from fallline.descent.psgd_lie_groups import psgd_lie_groups, scale_by_psgd
-from fallline.parts.lie_groups import Dense, Diagonal, Kronecker, LowRank, SparseLU, scan, scaw
 
 RNG = np.random.default_rng(0)
 PARAMS = {"w": RNG.normal(size=(3, 2)), "b": RNG.normal(size=2)}

@@ -11,10 +11,10 @@ import pytest
 import fallline as fl
 from fallline import InputError
 from fallline.core import trees
+from fallline.descent.folded_concave import SCAD
 from fallline.descent.rapdual import Blocks, MultiBlock
 from fallline.descent.rapgrad import RaGrad, coefficients, default_inner_steps, theory_inner_steps
 from fallline.descent.rapgrad_rapdual import rapgrad_rapdual
-from fallline.parts.folded_concave import SCAD
 from fallline.parts.prox import L1, Ball, Box
 
 M, D, MU, L = 7, 4, 0.3, 4.0

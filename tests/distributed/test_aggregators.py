@@ -7,7 +7,7 @@ import pytest
 
 from fallline.core.errors import InputError
 from fallline.distributed.aggregators import IterativeFiltering, Majority, Mean, Median, Total, TrimmedMean
-from fallline.parts.codecs import QSGD, Plain, RandomK, Signs, Split, TopK
+from fallline.distributed.codecs import QSGD, Plain, RandomK, Signs, Split, TopK
 
 
 def drawn(n, m, dtype=np.float32, seed=0):

@@ -24,11 +24,11 @@ from fallline.distributed.attacks import (
     SignFlip,
     flip_labels,
 )
+from fallline.distributed.codecs import QSGD, Plain, Signs, TopK
+from fallline.distributed.feedback import ErrorFeedback
 from fallline.distributed.round import Round
 from fallline.distributed.rules import Gradient, Step
 from fallline.distributed.sharded import Sharded
-from fallline.parts.codecs import QSGD, Plain, Signs, TopK
-from fallline.parts.feedback import ErrorFeedback
 
 N, B, M = 9, 3, 7
 HONEST = np.random.default_rng(0).standard_normal((N, M)) * np.arange(1.0, M + 1)

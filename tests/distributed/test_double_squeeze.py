@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 
 import fallline as fl
+from fallline.distributed.codecs import QSGD, Plain, RandomK, Signs, Split, TopK
 from fallline.distributed.double_squeeze import double_squeeze
 from fallline.distributed.round import Round
 from fallline.distributed.sharded import Sharded
-from fallline.parts.codecs import QSGD, Plain, RandomK, Signs, Split, TopK
 
 N, ROWS, D, BATCH, ROUNDS = 4, 6, 12, 3, 25
 KEY = jax.random.key(7)

@@ -10,12 +10,12 @@ import pytest
 import fallline as fl
 from fallline.distributed.aggregators import Total
 from fallline.distributed.channels import StaleReads
+from fallline.distributed.codecs import Plain, RandomK, TopK
 from fallline.distributed.mem_sgd import ShiftedDecay, mem_sgd
 from fallline.distributed.round import Round
 from fallline.distributed.rules import Gradient, Step
 from fallline.distributed.sharded import Sharded
 from fallline.parts.averaging import Averaged
-from fallline.parts.codecs import Plain, RandomK, TopK
 
 WORKERS, ROWS, D, STEPS = 3, 8, 6, 12
 GAMMA, CONVEXITY, SHIFT = 2.0, 0.5, 9.0

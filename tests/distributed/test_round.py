@@ -37,9 +37,9 @@ from fallline.distributed import (
     Total,
     TrimmedMean,
 )
+from fallline.distributed.codecs import QSGD, Plain, RandomK, Signs, Split, TopK
+from fallline.distributed.feedback import ErrorFeedback
 from fallline.distributed.round import codec_of
-from fallline.parts.codecs import QSGD, Plain, RandomK, Signs, Split, TopK
-from fallline.parts.feedback import ErrorFeedback
 
 N, ROWS, D, RATE = 5, 4, 7, 0.125
 DRAWN = np.random.default_rng(3)

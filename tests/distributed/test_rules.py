@@ -10,7 +10,7 @@ from fallline import minimize
 from fallline.core import trees
 from fallline.core.errors import InputError
 from fallline.distributed import Adopt, Gradient, LocalSteps, Mean, Momentum, Round, Sharded, Step, shard
-from fallline.parts.codecs import Plain
+from fallline.distributed.codecs import Plain
 
 WORKERS, EACH, D = 4, 6, 5
 DRAWN = np.random.default_rng(7)

@@ -10,7 +10,7 @@ import pytest
 from fallline import FiniteSum, minimize, optimizer
 from fallline.core.errors import InputError
 from fallline.distributed import Gradient, Mean, Round, Sharded, Step, mesh_of, shard
-from fallline.parts.codecs import Plain
+from fallline.distributed.codecs import Plain
 
 WORKERS, EACH, D = 3, 4, 5
 DRAWN = np.random.default_rng(11)

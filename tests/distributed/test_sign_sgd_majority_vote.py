@@ -10,6 +10,7 @@ from scipy import stats
 import fallline as fl
 from fallline.distributed.aggregators import Majority
 from fallline.distributed.attacks import RandomSigns, SignFlip
+from fallline.distributed.codecs import Plain
 from fallline.distributed.round import Round
 from fallline.distributed.rules import Gradient, Step
 from fallline.distributed.sharded import Sharded
@@ -19,7 +20,6 @@ from fallline.distributed.sign_sgd_majority_vote import (
     sign_sgd_majority_vote,
     signal_to_noise,
 )
-from fallline.parts.codecs import Plain
 
 ROWS, D, BATCH, STEPS = 6, 7, 3, 15
 rng = np.random.default_rng(0)

@@ -10,12 +10,12 @@ import pytest
 
 import fallline as fl
 from fallline.distributed.aggregators import Mean
+from fallline.distributed.codecs import TopK
 from fallline.distributed.double_squeeze import double_squeeze
 from fallline.distributed.round import Round
 from fallline.distributed.rules import Gradient
 from fallline.distributed.sharded import Sharded
 from fallline.distributed.topk_sparsified import dense_shadow, topk_sparsified
-from fallline.parts.codecs import TopK
 
 P, ROWS, D, BATCH, STEPS, K = 3, 6, 10, 2, 20, 3
 KEY = jax.random.key(5)

@@ -39,9 +39,9 @@ from fallline.distributed import (
     mesh_of,
     shard,
 )
+from fallline.distributed.codecs import QSGD, Plain, Signs, TopK
+from fallline.distributed.feedback import ErrorFeedback
 from fallline.distributed.workers import Workers, in_order
-from fallline.parts.codecs import QSGD, Plain, Signs, TopK
-from fallline.parts.feedback import ErrorFeedback
 
 WORKERS, ROWS, D = 8, 5, 13
 DRAWN = np.random.default_rng(5)

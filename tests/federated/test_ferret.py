@@ -7,7 +7,7 @@ from numpy.testing import assert_allclose
 from scipy.stats import truncnorm
 
 from fallline.federated import ferret, train
-from fallline.parts.directions import budgets, relative_error
+from fallline.federated.directions import budgets, relative_error
 
 
 def test_rounds_with_fixed_directions_and_momentum(regressions):

@@ -7,8 +7,8 @@ import optax
 from numpy.testing import assert_allclose
 
 from fallline.federated import fed_zo, fzoos, train
+from fallline.federated.fourier import fourier_features
 from fallline.federated.surrogate import Queries, fit_features, fit_process
-from fallline.parts.fourier import fourier_features
 
 POINTS = np.random.default_rng(0).uniform(size=(12, 3))
 VALUES = np.sin(POINTS @ [1.0, 2.0, 3.0])

@@ -15,9 +15,9 @@ from fallline.landscape import (
     predict_learning_curve,
     training_complexity,
 )
+from fallline.landscape.arc_cosine import arc_cosine_kernel
 from fallline.landscape.harmonics import multiplicities, zonal
 from fallline.landscape.training_complexity import _descend
-from fallline.parts.arc_cosine import arc_cosine_kernel
 
 RNG = np.random.default_rng(0)
 COSINES = np.linspace(-1, 1, 9)

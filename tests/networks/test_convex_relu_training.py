@@ -10,8 +10,8 @@ import pytest
 
 import fallline as fl
 from fallline.networks import convex_relu, global_gap
+from fallline.networks.activation_patterns import list_patterns
 from fallline.networks.pattern_program import Program, Units, fit_patterns
-from fallline.parts.activation_patterns import list_patterns
 
 RNG = np.random.default_rng(0)
 X = RNG.standard_normal((12, 2))

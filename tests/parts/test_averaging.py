@@ -10,11 +10,11 @@ import fallline as fl
 from fallline.core.calls import Calls
 from fallline.core.solver import Solver, State
 from fallline.distributed.aggregators import Mean
+from fallline.distributed.codecs import Plain
 from fallline.distributed.round import Round
 from fallline.distributed.rules import Gradient, Step
 from fallline.distributed.sharded import Sharded
 from fallline.parts.averaging import Averaged
-from fallline.parts.codecs import Plain
 
 START = np.array([1.0, -2.0, 0.5])
 CURVATURES = np.array([1.0, 3.0, 0.25])

@@ -11,8 +11,8 @@ import pytest
 import fallline as fl
 from fallline import recovery as fr
 from fallline.recovery import PSD, Dense, Entries, Factors, Recovery, RobustPCA, TwoFactors, observed
-from fallline.recovery.matrix_completion import warn_of_entries
-from fallline.recovery.matrix_sensing import warn_of_few
+from fallline.recovery.low_rank.matrix_completion import warn_of_entries
+from fallline.recovery.low_rank.matrix_sensing import warn_of_few
 
 pytestmark = pytest.mark.usefixtures("x32")
 

@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 import fallline as fl
-from fallline.recovery.entries import Entries
 from fallline.recovery.losses import Squared
 from fallline.recovery.operators import Dense, structured_sensing
+from fallline.recovery.operators.entries import Entries
 from fallline.recovery.problem import Recovery
 from fallline.recovery.structures import PSD, Factors, TwoFactors, Vector, product_distance
 

@@ -9,7 +9,7 @@ import pytest
 
 from fallline.claims.claim import Check, Claim, Scale, run
 from fallline.claims.evidence import evidence
-from fallline.front.registry import catalog
+from fallline.claims.registry import catalog
 from fallline.report import findings
 from fallline.report.findings import check_in_words, figure_of, write_findings
 

@@ -55,8 +55,8 @@ from ..core.errors import InputError, check_count, check_positive, is_traced
 from ..core.problem import Problem
 from ..core.solver import Solver, State
 from ..core.stopping import StoppingRule
-from ..parts.recursive_momentum import storm
 from .problem import POWERS, along, curvature, descend
+from .recursive_momentum import storm
 
 __all__ = ["bilevel_penalty", "bilevel_penalty_single_loop"]
 

@@ -27,7 +27,7 @@ class CoupledBilevel(Bilevel):
 
     **Arguments:**
     - `upper`, `lower`: functions `(x, y) -> scalar`; `lower` is convex in y.
-    - `both`: C, a set of pairs with a projection: `HalfSpace`, `Affine` or `Polyhedron` of `fallline.parts.polyhedra`,
+    - `both`: C, a set of pairs with a projection: `HalfSpace`, `Affine` or `Polyhedron` of `bilevel.polyhedra`,
       or another `Prox` with `project`. The columns of a matrix belong to the entries of x, then to those of y.
     - `constraint`: for other sets than those three: h, a function `(x, y) -> array` with h ≤ 0 in C, convex in y. Scale
       it so that its gradients are of order 1.

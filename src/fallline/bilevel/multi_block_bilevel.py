@@ -51,8 +51,8 @@ from ..core.calls import Calls, strong
 from ..core.errors import InputError, check_count, check_flag, check_nonnegative, check_positive, is_traced
 from ..core.solver import Solver, State
 from ..core.stopping import StoppingRule
-from ..parts.recursive_momentum import msvr, storm
 from .problem import POWERS, curvature, descend
+from .recursive_momentum import msvr, storm
 
 __all__ = ["multi_block_bilevel"]
 

@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Any
 
 from ..core.records import environment, plain
-from ..front.registry import Entry
 from .claim import Check, Claim, Finding, Scale, all_of
+from .registry import Entry
 
 __all__ = ["claims_of", "committed", "evidence", "is_changed", "is_stale", "own_hash", "source_hash"]
 

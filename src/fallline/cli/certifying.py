@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any, Literal
 
+from ..certification.certify import certify as certify_point
 from ..core.certificate import Certificate, Verdict
 from ..core.errors import InputError
 from ..core.records import environment
-from ..front.certify import certify as certify_point
 from ..report import folder as reports
 from .app import Flag, Options, app, check_seed, command_line, print_json, print_measured, use_precision
 from .target import Target, check_code, find_problem, is_built_in, parse_settings

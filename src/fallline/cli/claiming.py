@@ -15,9 +15,9 @@ from typing import Any, Literal
 from ..claims.claim import Claim, Finding, Scale, Track, Verdict
 from ..claims.claim import run as run_claim
 from ..claims.evidence import claims_of, evidence, source_hash
+from ..claims.registry import Entry, entry
 from ..core.errors import InputError
 from ..core.records import write_json
-from ..front.registry import Entry, entry
 from ..report.findings import write_findings
 from ..report.folder import check_folder
 from .app import NOT_REPRODUCED, Flag, app, command_line, print_json

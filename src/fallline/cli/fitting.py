@@ -15,12 +15,12 @@ from ..core.certificate import Verdict
 from ..core.errors import InputError, check_choice
 from ..core.records import environment, in_words
 from ..data.table import Table, read_table
+from ..fitting.curve import Data, Fit, Point
+from ..fitting.curve import fit as fit_formula
+from ..fitting.formula import ARGUMENT, FUNCTIONS, Formula, parse
 from ..report.fit import Picture, write_fit
 from ..report.folder import check_folder
 from .app import EXIT, NOT_CONVERGED, Flag, app, command_line, print_json, use_precision, wrap
-from .curve import Data, Fit, Point
-from .curve import fit as fit_formula
-from .formula import ARGUMENT, FUNCTIONS, Formula, parse
 from .target import parse_settings
 
 Values = Annotated[tuple[str, ...], Parameter(consume_multiple=False, negative=())]

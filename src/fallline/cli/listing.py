@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from ..claims.evidence import claims_of, committed, is_stale
+from ..claims.registry import Entry, catalog, entry
 from ..core.errors import InputError, check_choice
-from ..front.registry import Entry, catalog, entry
 from ..problems import PROBLEMS, instance, options
 from ..report.findings import check_in_words
 from .app import Flag, app, print_json, wrap

@@ -13,10 +13,10 @@ from ..core.errors import InputError, check_choice, check_count
 from ..core.records import environment
 from ..core.solver import Solver
 from ..core.status import Ending
-from ..front.race import Race
-from ..front.race import race as run_race
 from ..report import folder as reports
 from ..report.race import row_of, write_race
+from ..solvers.race import Race
+from ..solvers.race import race as run_race
 from .app import DIVERGED, INTERRUPTED, Flag, Options, Settings, app, command_line, print_json, use_precision
 from .target import choose_solver, find_problem, parse_settings, usable_options
 

@@ -13,10 +13,10 @@ from typing import Annotated, Any, Literal
 import jax
 from cyclopts import Parameter
 
+from ..core import loop
 from ..core.calls import COST
 from ..core.checkpoint import Checkpoint, CheckpointError
 from ..core.errors import InputError
-from ..core.loop import minimize
 from ..core.records import environment, write_json
 from ..core.solution import Solution
 from ..core.solver import Solver
@@ -198,7 +198,7 @@ def _run(call: _Call, checkpoint: Path | None, json: bool, quiet: bool) -> int:
     start = target.starts(call.init)(jax.random.key(call.seed))
     try:
         with _kept(checkpoint, call), usable_options(solver.name, call.set):
-            solution = minimize(
+            solution = loop.run(
                 target.problem,
                 start,
                 solver,

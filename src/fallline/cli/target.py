@@ -19,6 +19,7 @@ import optax
 from jaxtyping import Array, PyTree
 from optax import contrib
 
+from ..claims.registry import catalog
 from ..core.errors import InputError, check_choice
 from ..core.optimizer import optimizer
 from ..core.problem import Problem
@@ -26,7 +27,6 @@ from ..core.solution import Solution
 from ..core.solver import Solver
 from ..core.stopping import StoppingRule
 from ..core.sweep import draws_starts
-from ..front.registry import catalog
 from ..problems import PROBLEMS, Instance, instance, options
 from ..report.points import load_point
 

@@ -16,8 +16,8 @@ from sklearn.utils.class_weight import compute_class_weight
 from sklearn.utils.multiclass import check_classification_targets
 from sklearn.utils.validation import check_array, check_is_fitted, check_random_state, validate_data
 
+from ..core import loop
 from ..core.errors import InputError, check_count, check_flag
-from ..core.loop import minimize
 from ..parts.k_means import KMeans, k_means_plus_plus
 from .power_k_means import power_k_means
 from .simple_binary_classification import Level, count, scored
@@ -187,7 +187,7 @@ class PowerKMeans(TransformerMixin, ClusterMixin, BaseEstimator):
         spread = np.max(np.abs(points - middle)) or 1.0
         near = _in_precision((points - middle) / spread)
         seeds = k_means_plus_plus(int(draw.randint(2**31)), near, int(self.n_clusters))
-        found = minimize(KMeans(near), seeds, solver, steps=self.max_iter, progress=False)
+        found = loop.run(KMeans(near), seeds, solver, steps=self.max_iter, progress=False)
         centers = np.asarray(found.x, np.float64) * spread + middle
         self._lloyd = Lloyd(self.n_clusters, init=centers, max_iter=self.max_iter).fit(points)
         self.cluster_centers_, self.labels_ = self._lloyd.cluster_centers_, self._lloyd.labels_

@@ -26,6 +26,8 @@ import numpy as np
 import scipy.optimize
 from scipy.optimize import Bounds, OptimizeResult
 
+from ..certification.bounds import flat_bounds
+from ..certification.certify import certify as certify_point
 from ..core import inputs, pacing
 from ..core.certificate import Certificate
 from ..core.errors import InputError, check_choice, check_count, check_nonnegative
@@ -34,9 +36,7 @@ from ..core.oracles import Oracles
 from ..core.progress import Progress, interruptible
 from ..core.status import Ending
 from ..core.stopping import gradient_norm
-from ..front.bounds import flat_bounds
-from ..front.certify import certify as certify_point
-from ..front.minimize import minimize
+from ..solvers.minimize import minimize
 
 __all__ = ["certify", "method"]
 

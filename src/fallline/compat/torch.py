@@ -25,7 +25,7 @@ import numpy as np
 
 from ..core.errors import InputError
 from ..core.oracles import Oracles
-from ..front.diagnose import Diagnosis, examine
+from ..diagnosis.diagnose import Diagnosis, examine
 from .torch_training import TorchTraining, as_array, functional_loss
 
 __all__ = ["assign", "diagnose", "problem"]

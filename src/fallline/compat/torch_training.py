@@ -14,8 +14,8 @@ from jaxtyping import Array, Float
 
 from ..core import trees
 from ..core.errors import InputError, in_one_line
-from ..front.training import Layer, Run, Training, read_batches
-from ..parts.optimizer_response import Response
+from ..diagnosis.optimizer_response import Response
+from ..diagnosis.training import Layer, Run, Training, read_batches
 
 __all__ = ["TorchTraining", "as_array", "functional_loss"]
 

@@ -49,7 +49,7 @@ from ..core.problem import Problem
 from ..core.solver import Solver, State
 from ..core.stopping import StoppingRule
 from ..parts.linalg import minres
-from ..parts.row_action import row_action
+from .row_action import row_action
 
 __all__ = ["exact_augmented_lagrangian"]
 

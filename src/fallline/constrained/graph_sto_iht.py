@@ -54,7 +54,7 @@ from ..core.errors import InputError, check_count, check_positive
 from ..core.inputs import check_finite
 from ..core.setup import check_key
 from ..core.status import Ending, Status
-from ..parts.steiner import Graph, GraphProjection
+from .steiner import Graph, GraphProjection
 
 __all__ = ["GraphSignal", "graph_sto_iht"]
 

@@ -19,9 +19,9 @@ from jaxtyping import Array, Float, PyTree
 from . import inputs, trees
 from .errors import InputError, guard, is_traced
 from .problem import EmpiricalRisk, FiniteSum, Objective, Problem
-from .program import Program, trace
-from .smoothness import kinks
 from .squares import LeastSquares, Term, squares
+from .tracing.program import Program, trace
+from .tracing.smoothness import kinks
 
 __all__ = ["bind", "check_needs", "traced"]
 

@@ -22,10 +22,10 @@ from . import trees
 from .calls import Calls, strong
 from .compiling import QuickProgram
 from .problem import Problem
-from .program import Static
 from .solver import Solver, begin
 from .status import OWN_TEST, Ending
 from .stopping import Seen, StoppingRule
+from .tracing.program import Static
 
 __all__ = [
     "Carry",

@@ -11,7 +11,7 @@ from jaxtyping import PyTree
 
 from . import trees
 from .problem import Problem
-from .program import Static
+from .tracing.program import Static
 
 __all__ = ["QuickProgram", "with_problem"]
 

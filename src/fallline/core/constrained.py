@@ -16,7 +16,7 @@ from .binding import bind, traced
 from .calls import COST, Calls
 from .errors import InputError, is_traced
 from .problem import Objective, Problem
-from .program import Program
+from .tracing.program import Program
 
 __all__ = ["Constrained", "dependent"]
 

@@ -18,7 +18,7 @@ from jaxtyping import Float, PyTree
 from .calls import Calls
 from .errors import FalllineError, InputError, in_one_line
 from .problem import Errors
-from .program import Identity
+from .tracing.program import Identity
 
 __all__ = ["Form", "HostFunctions", "HostObjective", "rounding", "size"]
 

@@ -1,4 +1,4 @@
-"""`minimize`: the loop that runs every solver.
+"""`run`: the loop that runs every solver.
 
 The compiled loop runs in chunks of about a third of a second (`pacing`). Between two chunks the host reads the records
 and handles time limit, progress, callback, checkpoint and Ctrl-C. Inside `jit` or `vmap` the same loop runs as one
@@ -39,13 +39,11 @@ from .chunk import (
     traced_programs,
 )
 from .errors import InputError, check_flag
-from .fingerprint import fingerprint
 from .history import History
 from .host_calls import host_errors
 from .hosts import Hosts, is_spread
 from .memory import check_allocation
 from .problem import Problem
-from .program import Static
 from .progress import Bar, Progress, check_progress, compile_clock, interruptible, warn_if_uninterruptible
 from .records import in_words
 from .setup import Setup, prepare
@@ -53,13 +51,15 @@ from .solution import Solution
 from .solver import Solver
 from .status import Ending, Status
 from .stopping import StoppingRule
+from .tracing.fingerprint import fingerprint
+from .tracing.program import Static
 
-__all__ = ["minimize"]
+__all__ = ["run"]
 
 _SNAPSHOT_SECONDS = 3.0
 
 
-def minimize(
+def run(
     problem: Problem | Callable[..., Any],
     x0: PyTree,
     solver: Solver,
@@ -76,46 +76,14 @@ def minimize(
     progress: bool | str = "auto",
     throw: bool = False,
 ) -> Solution:
-    """Minimize an objective from a starting point.
-
-    **Arguments:**
-    - `problem`: a callable `fn(x, *args) -> scalar`, or a `Problem`.
-    - `x0`: any pytree of floating or complex arrays, or an Equinox or Flax NNX model. Its dtype is
-      the dtype of the run.
-    - `solver`: the method, such as `optimizer(optax.adam, learning_rate=1e-2)`.
-    - `args`, `has_aux`: further arguments of the callable; whether it returns `(scalar, aux)`.
-    - `steps`: the step limit.
-    - `stop`: a stopping rule; `"auto"` takes the solver's own rule, `gradient_norm(1e-6)` for most; None runs to the
-      step limit.
-    - `key`: a key of `jax.random`, or a seed. Needed where solver or problem is random. Step `t` uses
-      `fold_in(key, t)`.
-    - `record`: names of the scalars to keep in the history: what the problem measures (the default: `value` and
-      `gradient_norm`), scalars of the solver's state, or counts such as `calls.gradient`. If the solver does not
-      compute a measure itself, the loop does, and `calls` includes the cost.
-    - `every`: steps between two records: 1 by default, or one pass over the data for minibatches. Measures that the
-      solver does not compute are known at the records only, so stopping rules are checked only there.
-    - `callback`: called with a `Progress` about twice a second; the run ends when it returns a true value.
-    - `checkpoint`: a folder for this run alone, or a `Checkpoint`. The run is saved there every few seconds; the same
-      call then continues it, and ends with the same bits as a run without a break. A run that ended at its step limit
-      continues with a larger `steps`. If the folder cannot be written, a warning says so and the run goes on.
-    - `progress`: a bar on stderr; `"auto"` shows it in a terminal after a second.
-    - `throw`: raise `RunError` unless the run converged.
-
-    **Returns:** a `Solution`. A diverging run stops at the step where a measure is no longer finite, and returns the
-    point before it (inside `jit`: the last point known to be finite). The first Ctrl-C ends the run and returns the
-    current point. The history keeps at most about 100,000 records: when there are more, every second one is dropped,
-    except the last one and the one with the lowest value.
-
-    **Raises:** `InputError` before anything is compiled where an argument cannot be used, or where the checkpoint
-    belongs to another run; `CheckpointError` where it is damaged.
-    """
+    """Run a solver from `x0`. Arguments, result and errors are those of `fallline.minimize` with a solver."""
     clock = time.perf_counter()
     if callback is not None and not callable(callback):
         raise InputError("callback", repr(callback), "a function of a Progress, or None")
     check_progress(progress)
     check_flag("throw", throw)
     setup = prepare(problem, x0, solver, args, has_aux, steps, stop, key, record, every)
-    run = _Run(setup)
+    running = _Run(setup)
     if setup.plan.keep_last_finite:
         if callback is not None:
             raise InputError("callback", "a function", "None inside jit or vmap, which run without the host")
@@ -123,12 +91,12 @@ def minimize(
             raise InputError("checkpoint", checkpoint, "None inside jit or vmap, which run without the host")
         if throw:
             raise InputError("throw", True, "False inside jit or vmap; check the status outside")
-        return run.traced()
+        return running.traced()
     setup.solver.check(setup.problem, setup.x)
     try:
         kept = None if checkpoint is None else Keeper(Checkpoint.of(checkpoint), _fingerprint(setup))
         with host_errors():
-            solution = run.hosted(clock, callback, kept, progress)
+            solution = running.hosted(clock, callback, kept, progress)
     except ValueError as error:
         if "Reverse-mode differentiation" not in str(error):
             raise

@@ -19,7 +19,7 @@ from jaxtyping import Array, Float, PyTree
 from . import inputs, trees
 from .calls import COST, Calls
 from .errors import InputError, check_count, check_finite_number, check_flag
-from .smoothness import kinks
+from .tracing.smoothness import kinks
 
 __all__ = [
     "Declared",

@@ -14,8 +14,8 @@ from jaxtyping import Array, Float, PyTree
 from . import trees
 from .errors import InputError, check_choice, check_flag, check_positive, guard, is_traced
 from .inputs import as_arrays, as_floats, check_finite, check_no_nan
-from .program import trace
 from .squares import LeastSquares
+from .tracing.program import trace
 
 __all__ = ["LOSSES", "Residuals"]
 

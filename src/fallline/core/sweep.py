@@ -32,7 +32,6 @@ from .errors import InputError
 from .history import MOST_RECORDS, History
 from .host_calls import host_errors
 from .problem import Problem
-from .program import Static
 from .progress import Bar, check_progress, compile_clock, interruptible, warn_if_uninterruptible
 from .records import aligned
 from .setup import Setup, check_key, prepare
@@ -40,6 +39,7 @@ from .solution import Solution
 from .solver import Solver, differences, with_array_numbers
 from .status import Ending, Status
 from .stopping import StoppingRule
+from .tracing.program import Static
 
 __all__ = ["Sweep", "check_metrics", "draws_starts", "metrics_at", "minibatch_share", "sweep"]
 

@@ -1,7 +1,5 @@
 """Unconstrained problems: gradient methods, preconditioners, and ways to leave saddles."""
 
-from ..parts.batch_size import CoordinateTest, InnerProductTest, NormTest, adapt_batch_size, by_samples, next_batch_size
-from ..parts.nonfinite import on_nonfinite
 from .adadagrad import adadagrad, adagrad, adagrad_norm, scale_by_adagrad, scale_by_adagrad_norm
 from .adaptive_saddle_escape import (
     Isotropy,
@@ -12,6 +10,7 @@ from .adaptive_saddle_escape import (
     scale_by_full_matrix_rms,
     scale_by_preconditioner,
 )
+from .batch_size import CoordinateTest, InnerProductTest, NormTest, adapt_batch_size, by_samples, next_batch_size
 from .batch_size_learning_rates import (
     BatchSizeLearningRates,
     CurvatureNoise,
@@ -28,6 +27,7 @@ from .diffgrad import diffgrad, scale_by_diffgrad
 from .last_iterate import last_iterate, last_iterate_schedule, prox_mirror
 from .m_fac import m_fac, scale_by_m_fac
 from .m_fac_static import InverseFisher, Pruned, inverse_fisher, m_fac_prune, pruning_densities
+from .nonfinite import on_nonfinite
 from .perturbed_gradient_descent import perturbed_gradient_descent, theory_parameters
 from .psgd_lie_groups import psgd_lie_groups, scale_by_psgd
 from .rapdual import Blocks, MultiBlock

@@ -58,7 +58,8 @@ from ..core.calls import Calls, strong
 from ..core.errors import InputError, check_flag, check_nonnegative, check_positive, check_rate, is_traced
 from ..core.optimizer import Optimizer, optimizer
 from ..core.solver import Solver, State
-from ..parts.batch_size import (
+from ..parts.control import in_place
+from .batch_size import (
     BatchSizeTest,
     Moments,
     Statistics,
@@ -70,7 +71,6 @@ from ..parts.batch_size import (
     merge,
     plus_samples,
 )
-from ..parts.control import in_place
 from .micro_batches import Batch
 
 __all__ = ["adadagrad", "adagrad", "adagrad_norm", "scale_by_adagrad", "scale_by_adagrad_norm"]

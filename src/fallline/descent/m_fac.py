@@ -5,7 +5,7 @@ Minimizes E f(x) from gradients g, of a minibatch each. F is never formed; with 
     F = λ I + (1/m) Gᵀ G,      u = F⁻¹ g  where g has already replaced the oldest row,
     b ← μ b + (1 − μ) u,   x ← x − η b            (b = u for μ = 0)
 
-and u = m Gᵀ M⁻¹ e with M = m λ I + G Gᵀ and e the unit vector of the row of g (`fallline.parts.gram`).
+and u = m Gᵀ M⁻¹ e with M = m λ I + G Gᵀ and e the unit vector of the row of g (`fallline.descent.gram`).
 
 | paper      | here                                    |
 |------------|-----------------------------------------|
@@ -57,7 +57,7 @@ from ..core.errors import (
     check_rate,
 )
 from ..core.memory import check_allocation
-from ..parts.gram import GramWindow, inverse_of_newest, start_window, write
+from .gram import GramWindow, inverse_of_newest, start_window, write
 
 __all__ = ["m_fac", "scale_by_m_fac"]
 

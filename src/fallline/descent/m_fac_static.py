@@ -29,8 +29,8 @@ inverted directly, which is cheaper. Rounding errors must not make [F⁻¹]_pp s
 gradients are used, where the official loop leaves the last row zero.
 
 If x is in the span of the gradients, such as their mean, (x − Vᵀ V x)/λ loses accuracy by cancellation: use
-`inverse_of_combination` of `fallline.parts.gram`. Pruning to density 0.1 in one step is hardly better than removing the
-smallest weights: use several `recomputations`.
+`inverse_of_combination` of `fallline.descent.gram`. Pruning to density 0.1 in one step is hardly better than removing
+the smallest weights: use several `recomputations`.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ from ..core import trees
 from ..core.errors import InputError, check_count, check_fraction, check_positive, is_traced
 from ..core.inputs import as_arrays, as_floats
 from ..core.memory import check_allocation
-from ..parts.gram import damped_cholesky
+from .gram import damped_cholesky
 
 __all__ = ["InverseFisher", "Pruned", "inverse_fisher", "m_fac_prune", "pruning_densities"]
 

@@ -10,7 +10,7 @@ from jaxtyping import Array, Int, PyTree
 
 from ..core import trees
 from ..core.problem import EmpiricalRisk
-from ..parts.batch_size import Moments, merge, moments
+from .batch_size import Moments, merge, moments
 
 __all__ = ["Batch"]
 

@@ -4,7 +4,7 @@ Minimizes E f(x) from gradients g and, in each step, a pair (v, h) of a random v
 
     Newton:  h = H v, on the batch of g;      Fisher:  h = g + δ v
 
-Q moves along the relative gradient of E[hᵀPh + vᵀP⁻¹v] (`fallline.parts.lie_groups` has the groups), and then
+Q moves along the relative gradient of E[hᵀPh + vᵀP⁻¹v] (`fallline.descent.lie_groups` has the groups), and then
 
     x ← x − η clip(QᵀQ g)
 
@@ -56,8 +56,8 @@ from ..core.errors import (
     is_traced,
 )
 from ..core.extra_arguments import require
-from ..parts.lie_groups import NORMALIZERS, Diagonal, Fit, Group, Kronecker, Normalizer
 from ..parts.sampling import key_of
+from .lie_groups import NORMALIZERS, Diagonal, Fit, Group, Kronecker, Normalizer
 
 __all__ = ["psgd_lie_groups", "scale_by_psgd"]
 
@@ -89,8 +89,8 @@ def scale_by_psgd(
 
     **Arguments:**
     - `curvature`: "newton", whose `update` needs the extra arguments `vector` and `hvp`; or "fisher", which needs none.
-    - `group`: a group of `fallline.parts.lie_groups`, or a function from a leaf to its group. Leaves with three or more
-      axes are reshaped to matrices that keep the last axis. Leaves on which the group cannot act get `Diagonal()`.
+    - `group`: a group of `fallline.descent.lie_groups`, or a function from a leaf to its group. Leaves with three or
+      more axes are reshaped to matrices that keep the last axis. Leaves on which the group cannot act get `Diagonal()`.
     - `step`: μ, in (0, 1); `normalizer`: N.
     - `scale`: q₀ > 0, or None: (‖v‖²/‖h‖²)^{1/4} of the first pair.
     - `damping`: δ ≥ 0 for "fisher"; `clip`: the largest norm of P g over all leaves, or None.

@@ -1,9 +1,6 @@
 """Training with many workers, simulated or real: compression, lossy links, Byzantine workers, gossip, privacy."""
 
 from ..parts.averaging import Averaged
-from ..parts.codecs import QSGD, Plain, RandomK, Signs, Split, TopK
-from ..parts.feedback import ErrorFeedback
-from ..parts.graphs import Graph, gossip_rates, named_graph
 from .aggregators import IterativeFiltering, Majority, Mean, Median, Total, TrimmedMean
 from .attacks import (
     InnerProduct,
@@ -18,11 +15,14 @@ from .attacks import (
 from .byzantine_pgd import ball_marginal, byzantine_pgd, theory_parameters
 from .channels import Corrupts, Delays, Drops, StaleReads
 from .co2 import co2, co2_overlapped
+from .codecs import QSGD, Plain, RandomK, Signs, Split, TopK
 from .dadao import dadao
 from .decentralized_noise import decentralized_noise
 from .diff2 import diff2
 from .double_squeeze import double_squeeze
 from .extra import extra
+from .feedback import ErrorFeedback
+from .graphs import Graph, gossip_rates, named_graph
 from .mem_sgd import ShiftedDecay, mem_sgd
 from .network_lasso import network_lasso, network_lasso_path
 from .node_problems import linear_loss

@@ -28,9 +28,9 @@ import jax.numpy as jnp
 from jaxtyping import Array, Bool, Float, Int, PyTree
 
 from ..core.errors import InputError, check_choice, check_count, check_positive
-from ..parts.codecs import Codec, Signs
-from ..parts.sorting import median, trimmed_mean
-from ..parts.voting import majority
+from .codecs import Codec, Signs
+from .sorting import median, trimmed_mean
+from .voting import majority
 from .workers import in_order
 
 __all__ = ["Aggregator", "IterativeFiltering", "Majority", "Mean", "Median", "Total", "TrimmedMean"]

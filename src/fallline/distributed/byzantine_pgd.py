@@ -55,10 +55,10 @@ from ..core.errors import InputError, check_count, check_nonnegative, check_posi
 from ..core.problem import Problem
 from ..core.solver import Solver, State
 from ..core.stopping import StoppingRule
-from ..parts.codecs import Plain
 from ..parts.control import in_place
 from ..parts.sampling import uniform_ball
 from .aggregators import Aggregator
+from .codecs import Plain
 from .round import Round, RoundState
 from .rules import Adopt, Gradient
 

@@ -44,8 +44,8 @@ from ..core.calls import Calls, strong
 from ..core.errors import InputError, check_choice, check_count, check_positive, warn
 from ..core.problem import Problem
 from ..core.stopping import StoppingRule, gradient_norm
-from ..parts.graphs import Graph, as_graph, gossip_rates, graph_for
 from .federation import Answer
+from .graphs import Graph, as_graph, gossip_rates, graph_for
 from .replicas import OnGraph, ReplicaState, copies, curvatures, full_gradient, mean_model
 from .sharded import Sharded
 

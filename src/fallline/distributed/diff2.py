@@ -59,9 +59,9 @@ from ..core.calls import Calls
 from ..core.errors import InputError, check_choice, check_count, check_fraction, check_positive
 from ..core.problem import Problem
 from ..core.stopping import Seen, StoppingRule
-from ..parts.privacy import Releases, calibrate, clipped_gradient, epsilon_of
 from .client import Client, at_round, check_step_size
 from .federation import Federation, FederationState, Method, Network, Reply
+from .privacy import Releases, calibrate, clipped_gradient, epsilon_of
 from .sharded import Batch, Sharded
 
 __all__ = ["Diff2", "diff2"]

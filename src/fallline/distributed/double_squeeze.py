@@ -32,9 +32,9 @@ from typing import Any
 import optax
 
 from ..core.errors import check_positive
-from ..parts.codecs import Codec, Signs
-from ..parts.feedback import ErrorFeedback
 from .aggregators import Mean
+from .codecs import Codec, Signs
+from .feedback import ErrorFeedback
 from .round import Round
 from .rules import Gradient, Step
 

@@ -19,7 +19,7 @@ from ..core.calls import Calls
 from ..core.errors import check_positive
 from ..core.problem import Problem
 from ..core.stopping import StoppingRule, gradient_norm
-from ..parts.graphs import as_graph, graph_for
+from .graphs import as_graph, graph_for
 from .replicas import OnGraph, ReplicaState, copies, full_gradient, mean_model
 from .sharded import Sharded
 

@@ -43,9 +43,9 @@ from ..core import trees
 from ..core.errors import InputError, check_positive, is_traced, warn
 from ..core.problem import Problem
 from ..parts.averaging import Averaged
-from ..parts.codecs import Codec, Plain, RandomK, TopK
-from ..parts.feedback import ErrorFeedback
 from .aggregators import Total
+from .codecs import Codec, Plain, RandomK, TopK
+from .feedback import ErrorFeedback
 from .round import Round, codec_of
 from .rules import Gradient, Step
 from .sharded import Sharded

@@ -46,16 +46,15 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Bool, Float, Int, PyTree
 
-from ..core import inputs, trees
+from ..core import inputs, loop, trees
 from ..core.binding import bind
 from ..core.calls import Calls, strong
 from ..core.errors import InputError, check_count, check_nonnegative, check_positive, warn
-from ..core.loop import minimize
 from ..core.problem import Problem
 from ..core.solver import with_array_numbers
 from ..core.status import Status
-from ..parts.graphs import as_graph, components, graph_for
 from .federation import Answer, Method
+from .graphs import as_graph, components, graph_for
 from .node_problems import node_of
 from .replicas import OnGraph, ReplicaState, copies, mean_model, stacked
 from .sharded import Sharded
@@ -295,7 +294,7 @@ def network_lasso_path(
         posed: Any
         posed, x, _ = solver.prepared(nodes, like, rounds)
         x, warm = (x, _first(posed.method, posed, x)) if state is None else (state.x, state.admm)
-        run = minimize(posed, x, dataclasses.replace(solver, warm=warm), steps=rounds, every=10)
+        run = loop.run(posed, x, dataclasses.replace(solver, warm=warm), steps=rounds, every=10)
         v, labels = solver.clustered(state := run.state)
         x = stacked(v, like)
         path.append(Clustered(solver.strength, rebuild(x), labels, len(v) * float(_value(posed, x)), run.status))

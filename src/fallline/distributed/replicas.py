@@ -15,9 +15,9 @@ from ..core.calls import Calls
 from ..core.errors import InputError
 from ..core.problem import Problem
 from ..core.solver import State
-from ..parts.graphs import Graph, graph_for
 from ..parts.linalg import leading_eigenvector
 from .federation import Answer, Method
+from .graphs import Graph, graph_for
 from .sharded import Sharded
 
 __all__ = [

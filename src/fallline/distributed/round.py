@@ -32,11 +32,11 @@ from ..core.errors import InputError, check_choice, check_count
 from ..core.problem import Problem
 from ..core.solver import Solver, State
 from ..core.stopping import StoppingRule
-from ..parts.codecs import Codec
-from ..parts.feedback import ErrorFeedback
 from .aggregators import Aggregator
 from .attacks import Attack, Place
 from .channels import Channel, Delays, StaleReads
+from .codecs import Codec
+from .feedback import ErrorFeedback
 from .rules import ServerRule, WorkerRule
 from .sharded import Sharded
 from .wire import from_words, to_words

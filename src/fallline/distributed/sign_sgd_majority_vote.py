@@ -45,8 +45,8 @@ from jaxtyping import Array, Float
 from ..core.errors import check_nonnegative, check_positive
 from ..core.inputs import as_floats
 from ..core.optimizer import optimizer
-from ..parts.codecs import Signs
 from .aggregators import Majority
+from .codecs import Signs
 from .round import Round
 from .rules import Momentum, Step
 

@@ -46,9 +46,9 @@ from ..core.errors import InputError, check_positive
 from ..core.problem import Problem
 from ..core.solver import Solver, State
 from ..core.stopping import StoppingRule
-from ..parts.codecs import Plain, TopK
-from ..parts.feedback import ErrorFeedback
 from .aggregators import Mean
+from .codecs import Plain, TopK
+from .feedback import ErrorFeedback
 from .round import Round, RoundState
 from .rules import Adopt, Gradient, Step
 from .sharded import Sharded

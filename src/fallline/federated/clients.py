@@ -19,10 +19,10 @@ from ..core.calls import Calls
 from ..core.errors import InputError, check_choice, check_count, check_positive
 from ..core.inputs import as_arrays, as_floats
 from ..core.problem import Problem
+from ..core.tracing.layer_inputs import Layer, layers_of
 from ..distributed.sharded import Batch, Sharded
 from ..distributed.workers import Workers
 from ..parts.generators import generator
-from ..parts.layer_inputs import Layer, layers_of
 
 __all__ = [
     "Clients",

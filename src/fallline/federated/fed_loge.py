@@ -42,10 +42,10 @@ from jaxtyping import Array, Float, PyTree
 from ..core.calls import Calls
 from ..core.errors import InputError, check_count, check_fraction, check_positive
 from ..core.setup import check_key
+from ..core.tracing.layer_inputs import Layer
 from ..distributed.client import Client, descend
 from ..distributed.federation import Network, Reply
 from ..distributed.sharded import Batch, Sharded
-from ..parts.layer_inputs import Layer
 from .clients import layers
 from .local import FedAvg, Visit, settings
 

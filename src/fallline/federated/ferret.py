@@ -4,7 +4,7 @@
     server:     m ← β m + V Σ_i w_i γ_i,   x ← x + η_s m
 
 The K columns of V are random directions that everybody draws from the round's seed, one at a time
-(`fallline.parts.directions`). Block-wise, each array of the model has its own K_l of them, so that drawing takes
+(`fallline.federated.directions`). Block-wise, each array of the model has its own K_l of them, so that drawing takes
 Σ K_l d_l numbers instead of K d.
 
 | paper  | here                           |
@@ -43,7 +43,7 @@ from ..core.errors import InputError, check_count, check_flag, check_fraction
 from ..core.problem import Problem
 from ..distributed.federation import Network
 from ..distributed.sharded import Sharded
-from ..parts.directions import budgets, decode, encode
+from .directions import budgets, decode, encode
 from .local import FedAvg, Visit, settings
 
 __all__ = ["ferret"]

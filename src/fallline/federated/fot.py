@@ -39,10 +39,10 @@ from jaxtyping import Array, Float, Int, PyTree
 from ..core import trees
 from ..core.calls import Calls
 from ..core.errors import InputError, check_count, check_nonnegative, check_positive, is_traced
+from ..core.tracing.layer_inputs import layer_inputs
 from ..distributed.client import Client
 from ..distributed.federation import FederationState, Network, Reply
 from ..distributed.sharded import Sharded
-from ..parts.layer_inputs import layer_inputs
 from .clients import layers
 from .local import FedAvg, settings
 

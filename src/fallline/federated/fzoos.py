@@ -47,7 +47,7 @@ from ..core.problem import Problem
 from ..distributed.client import Client, at_round, check_step_size
 from ..distributed.federation import Federation, FederationState, Network, Reply
 from ..distributed.sharded import Sharded
-from ..parts.fourier import FourierFeatures, fourier_features
+from .fourier import FourierFeatures, fourier_features
 from .local import as_box
 from .surrogate import Process, Queries, fit_features, fit_process
 

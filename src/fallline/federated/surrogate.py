@@ -14,7 +14,7 @@ import jax.numpy as jnp
 from jax.scipy.linalg import cho_solve, solve_triangular
 from jaxtyping import Array, Float, Int
 
-from ..parts.fourier import FourierFeatures
+from .fourier import FourierFeatures
 
 __all__ = ["Process", "Queries", "fit_features", "fit_process"]
 

@@ -12,10 +12,9 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Float, PyTree
 
-from ..core import inputs, trees
+from ..core import inputs, loop, trees
 from ..core.calls import Calls
 from ..core.errors import InputError, check_choice, check_count, check_fraction, guard, warn
-from ..core.loop import minimize
 from ..core.setup import check_key
 from ..core.solver import Solver, with_array_numbers
 from ..core.status import Status
@@ -165,7 +164,7 @@ def train(
     if callable(callback := options.get("callback")):  # `minimize` knows only the arrays of the model
         options["callback"] = lambda seen: callback(dataclasses.replace(seen, point=lambda: rebuild(seen.point())))
     posed, start, solver = method.prepared(problem, x, rounds) if isinstance(method, Method) else (problem, x, method)
-    run = minimize(posed, start, solver, steps=rounds, key=key, every=options.pop("every", 10), **options)
+    run = loop.run(posed, start, solver, steps=rounds, key=key, every=options.pop("every", 10), **options)
     answer = Answer(run.state.x, None, run.state)
     if isinstance(solver, Method):
         solver = with_array_numbers(solver, trees.real_dtype(x))

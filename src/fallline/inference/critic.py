@@ -19,10 +19,9 @@ import numpy as np
 import optax
 from jaxtyping import Array, Float, PyTree
 
-from ..core import inputs, trees
+from ..core import inputs, loop, trees
 from ..core.calls import Calls
 from ..core.errors import InputError, RunError, check_choice, check_count, check_positive, is_traced, warn
-from ..core.loop import minimize
 from ..core.problem import Problem
 from ..core.solution import Solution
 from ..core.solver import Solver, State
@@ -167,7 +166,7 @@ def play(
         check_choice("options", name, ("callback", "checkpoint", "progress"))
     x, rebuild = inputs.split(players, name="networks")
     game, solver = dataclasses.replace(game, rebuild=rebuild), Turns(float(learning_rate), int(steps), turns)
-    run = minimize(game, x, solver, steps=steps, stop=None, every=50, key=int(rng.integers(2**31)), **options)
+    run = loop.run(game, x, solver, steps=steps, stop=None, every=50, key=int(rng.integers(2**31)), **options)
     if run.status.ending is Ending.DIVERGED:
         raise RunError(f"the training {run.status}: a loss is not finite. Try a learning_rate below {learning_rate:g}")
     if run.status.ending is not Ending.STEP_LIMIT:

@@ -11,15 +11,14 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
-from ..core import trees
+from ..core import loop, trees
 from ..core.calls import Calls
 from ..core.errors import check_choice, is_traced, warn
-from ..core.loop import minimize
 from ..core.problem import Problem
-from ..core.program import Program, trace
 from ..core.solution import Solution
 from ..core.solver import Solver
 from ..core.status import Ending
+from ..core.tracing.program import Program, trace
 
 _OF_MINIMIZE = ("stop", "record", "every", "callback", "checkpoint", "progress")
 
@@ -78,7 +77,7 @@ def check_options(options: Mapping[str, Any]) -> None:
 def descend(problem: Problem, x: PyTree, solver: Solver, steps: int, key: Array, **options: Any) -> Solution:
     """`minimize`, with a record every 50 steps of a random problem, and with a warning if the run diverges."""
     options.setdefault("every", 50 if problem.random else 1)
-    run = minimize(problem, x, solver, steps=steps, key=key, **options)
+    run = loop.run(problem, x, solver, steps=steps, key=key, **options)
     if not is_traced(run.status) and run.status.ending is Ending.DIVERGED:
         advice = run.status.advice if run.steps else "the objective is not finite at the start"
         warn(f"training {run.status}: {advice}")

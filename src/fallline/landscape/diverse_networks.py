@@ -41,7 +41,7 @@ from jaxtyping import Array, Float, PyTree
 
 from ..core.errors import InputError, check_count, check_nonnegative, is_traced
 from ..core.inputs import as_floats
-from ..parts.arc_cosine import arc_cosine_kernel
+from .arc_cosine import arc_cosine_kernel
 from .linearized import as_targets, linearize
 
 __all__ = ["Diversity", "discrepancy", "diversify", "diversity", "kernel_limit"]

@@ -50,8 +50,8 @@ from ..core import trees
 from ..core.errors import InputError, check_count, check_flag, check_positive, guard, is_traced, warn
 from ..core.inputs import as_floats
 from ..core.setup import check_key
+from ..core.tracing.example_gradients import example_gradients
 from ..parts.curvature import Estimate, hutchinson, lanczos_quadrature, per_example_squared_norms
-from ..parts.example_gradients import example_gradients
 
 __all__ = ["Condition", "Stability", "dynamical_stability", "largest_stable_step", "moment_map"]
 

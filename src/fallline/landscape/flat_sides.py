@@ -13,8 +13,8 @@ from jaxtyping import Array, Float, PyTree
 
 from ..core.compiling import with_problem
 from ..core.problem import Problem
-from ..parts.copositive import falling_ray
-from ..parts.pieces import Piece
+from ..core.tracing.pieces import Piece
+from .copositive import falling_ray
 from .relu_local_optimality import KinkConditions
 
 __all__ = ["flat_sides"]

@@ -14,7 +14,7 @@ from jaxtyping import Array, Float, PyTree
 from ..core import inputs as given
 from ..core import trees
 from ..core.errors import InputError, guard
-from ..parts.example_gradients import gradient_gram
+from ..core.tracing.example_gradients import gradient_gram
 
 __all__ = ["Linearized", "as_targets", "linearize"]
 

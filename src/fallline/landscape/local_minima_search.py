@@ -44,7 +44,7 @@ from jaxtyping import Array, Float
 from ..core.errors import InputError, check_count, check_positive
 from ..core.inputs import as_floats
 from ..core.setup import check_key
-from ..parts.arc_cosine import arc_cosine_kernel
+from .arc_cosine import arc_cosine_kernel
 
 __all__ = ["FoundMinimum", "LinearFloor", "MinimaSearch", "linear_floor", "local_minima_search"]
 

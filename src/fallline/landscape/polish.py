@@ -35,7 +35,7 @@ from ..core.errors import InputError, check_nonnegative
 from ..core.problem import Problem
 from ..core.solver import Solver, State
 from ..core.stopping import StoppingRule
-from ..parts.pieces import Kinked, Pieces
+from ..core.tracing.pieces import Kinked, Pieces
 from ..parts.trust_region import boundary_step, decrease_of
 
 __all__ = ["Polish", "polish"]

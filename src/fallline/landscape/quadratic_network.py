@@ -31,10 +31,9 @@ import numpy as np
 import optax
 from jaxtyping import Array, Float
 
-from ..core import trees
+from ..core import loop, trees
 from ..core.errors import InputError, check_count, check_nonnegative, in_one_line
 from ..core.inputs import as_floats
-from ..core.loop import minimize
 from ..core.optimizer import optimizer
 from ..core.problem import Problem
 from ..core.setup import check_key
@@ -175,7 +174,7 @@ def quadratic_network(
     start = size * jax.random.normal(check_key(key, "the start"), (units, d), problem.inputs.dtype)
     small = 1e-9 if start.dtype == np.float64 else 1e-5
     rule = gradient_norm(small * float(problem.value(start) / jnp.linalg.norm(start)))
-    run = minimize(problem, start, optimizer(optax.lbfgs), steps=steps, stop=rule)
+    run = loop.run(problem, start, optimizer(optax.lbfgs), steps=steps, stop=rule)
     sizes = np.linalg.svd(np.asarray(run.x, float), compute_uv=False)
     rank = int(np.sum(sizes > 1e-3 * max(sizes[0], size)))
     return QuadraticFit(np.asarray(run.x / unit), float(run.value), float(problem.gap(run.x)), rank, run.status)

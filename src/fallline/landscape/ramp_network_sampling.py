@@ -45,9 +45,9 @@ from jaxtyping import Array, Float, PyTree
 from ..core import inputs, trees
 from ..core.errors import InputError, check_count, check_flag, check_nonnegative
 from ..core.setup import check_key
+from ..core.tracing.marks import follow
 from ..parts.dense import DenseNetwork, as_network
 from ..parts.layers import activations, dense_layers, with_layers
-from ..parts.programs import follow
 
 __all__ = ["SparseNetwork", "path_variation", "risk_bound", "sample_sparse"]
 

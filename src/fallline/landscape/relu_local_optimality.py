@@ -46,8 +46,8 @@ from ..core.binding import bind
 from ..core.compiling import with_problem
 from ..core.errors import InputError
 from ..core.problem import Problem
+from ..core.tracing.pieces import Kinked, Piece
 from ..parts.kinks import nearest_kinks
-from ..parts.pieces import Kinked, Piece
 
 __all__ = ["KinkConditions", "kink_conditions", "relu_local_optimality"]
 

@@ -10,7 +10,7 @@ import jax
 import numpy as np
 from jaxtyping import Float, Int
 
-from ..core.loop import minimize
+from ..core import loop
 from ..parts.k_means import KMeans, lloyd
 from .activations import Covariance
 
@@ -137,6 +137,6 @@ def cluster_units(similarity: Float[np.ndarray, "m m"], k: int) -> Int[np.ndarra
         chosen = [first]
         while len(chosen) < k:
             chosen.append(np.argmin(np.max(np.abs(points @ points[chosen].T), axis=1)))
-        runs.append(minimize(problem, points[chosen], lloyd(), steps=300))
+        runs.append(loop.run(problem, points[chosen], lloyd(), steps=300))
     best: Any = min(runs, key=lambda run: float(run.value))
     return np.unique(np.asarray(best.state.labels), return_inverse=True)[1]

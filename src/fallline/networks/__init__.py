@@ -1,6 +1,5 @@
 """Networks: what their layers do to a signal, and how they are trained."""
 
-from ..parts.units import Outgoing, unit_axes
 from .approximants import hat_network, product_network
 from .compact import compact
 from .conv_singular_values import clip_conv_norm, conv_singular_values, project_conv_norm
@@ -31,6 +30,7 @@ from .robust_accuracy import RobustAccuracy, robust_accuracy
 from .robust_training import adversarial
 from .scene_labels import masked_loss, stratified_masks
 from .sparse_relu_regression import Architecture, SparseRegression, architecture, composition_rate, sparse_relu
+from .units import Outgoing, unit_axes
 
 __all__ = [
     "Architecture",

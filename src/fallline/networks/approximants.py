@@ -19,8 +19,8 @@ import numpy as np
 
 from ..core.errors import InputError, check_count, check_positive, guard
 from ..core.memory import check_allocation
-from ..parts.constructions import affine_map, after, beside, composed, pass_on, relu_layers
 from ..parts.dense import DenseNetwork
+from .constructions import affine_map, after, beside, composed, pass_on, relu_layers
 
 __all__ = ["hat_network", "product_network"]
 

@@ -13,7 +13,7 @@ from ..core import inputs
 from ..core.errors import InputError
 from ..parts.dense import ACTIVATIONS, DenseNetwork, as_network
 from ..parts.layers import dense_layers, with_layers
-from ..parts.units import take_units, unit_axes
+from .units import take_units, unit_axes
 
 __all__ = ["compact"]
 

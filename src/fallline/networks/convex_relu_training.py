@@ -43,8 +43,8 @@ import numpy as np
 from ..core.errors import InputError, check_count, check_nonnegative, check_positive
 from ..core.memory import check_allocation
 from ..core.setup import check_key
-from ..parts.activation_patterns import count_patterns, list_patterns, sample_patterns
 from ..parts.dense import model_named
+from .activation_patterns import count_patterns, list_patterns, sample_patterns
 from .convex_losses import slopes
 from .global_gap import find_gap
 from .pattern_program import Program, Units, fit_outputs, fit_patterns

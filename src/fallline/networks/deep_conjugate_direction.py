@@ -44,11 +44,10 @@ import numpy as np
 import optax
 from jaxtyping import Array, Float
 
-from ..core import trees
+from ..core import loop, trees
 from ..core.calls import Calls
 from ..core.errors import InputError, check_count, check_counts, check_positive, in_one_line
 from ..core.inputs import as_floats
-from ..core.loop import minimize
 from ..core.optimizer import optimizer
 from ..core.problem import EmpiricalRisk, Problem
 from ..core.setup import check_key
@@ -193,7 +192,7 @@ def deep_conjugate_direction(
     if left > 0:  # the solver's tolerance is relative to the residual at the start
         tolerance = tolerance * (float(np.linalg.norm(b)) or left) / left
     solver = conjugate_directions(_itself if network is None else network, tolerance, memory=memory)
-    return minimize(LinearSystem(product, jnp.asarray(b)), start, solver, steps=steps)
+    return loop.run(LinearSystem(product, jnp.asarray(b)), start, solver, steps=steps)
 
 
 def _itself(r: Grid) -> Grid:
@@ -258,7 +257,7 @@ def learn_directions(
     problem = DirectionLoss(product, vectors, min(16, examples))
     rate = optax.cosine_decay_schedule(2e-3, steps)
     network = UNet(network_key, grid.ndim, channels, levels)
-    return minimize(problem, network, optimizer(optax.adam, learning_rate=rate), steps=steps, stop=None, key=run_key).x
+    return loop.run(problem, network, optimizer(optax.adam, learning_rate=rate), steps=steps, stop=None, key=run_key).x
 
 
 class DirectionLoss(EmpiricalRisk):

@@ -13,8 +13,8 @@ from jaxtyping import Float
 from ..core import trees
 from ..core.errors import InputError, check_count
 from ..core.inputs import as_floats
-from ..parts.activation_patterns import list_patterns
 from ..parts.dense import DenseNetwork, dense_network
+from .activation_patterns import list_patterns
 
 __all__ = ["ExactFit", "exact_train"]
 

@@ -38,8 +38,8 @@ from scipy.linalg import block_diag
 from ..core import trees
 from ..core.errors import InputError, check_count, check_finite_number, check_nonnegative
 from ..core.inputs import as_floats
-from ..parts.constructions import affine_map, after, composed, relu_layers
 from ..parts.dense import DenseNetwork
+from .constructions import affine_map, after, composed, relu_layers
 
 __all__ = [
     "Criticality",

@@ -42,11 +42,10 @@ import optax
 from jaxtyping import Array, Bool, Float, Int
 from scipy.special import bdtrc
 
-from ..core import trees
+from ..core import loop, trees
 from ..core.calls import Calls, strong
 from ..core.errors import InputError, check_count, check_fraction
 from ..core.inputs import check_finite
-from ..core.loop import minimize
 from ..core.optimizer import optimizer
 from ..core.problem import Problem
 from ..core.solver import Solver, State
@@ -123,7 +122,7 @@ def freenet(
     """
     task = Training.of(image, labels, names, size, steps, width, held_out, key)
     start = jnp.zeros((*task.labels.shape, len(task.names)), jnp.float32)
-    return task.land_cover(minimize(task.scene, start, task.solver, steps=steps).x)
+    return task.land_cover(loop.run(task.scene, start, task.solver, steps=steps).x)
 
 
 # ---- the training --------------------------------------------------------------------------------------

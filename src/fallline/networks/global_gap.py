@@ -30,11 +30,11 @@ from scipy.optimize import nnls
 from ..core.errors import check_positive
 from ..core.memory import check_allocation
 from ..core.setup import check_key
-from ..parts.activation_patterns import count_patterns, list_patterns
 from ..parts.bounded_quadratic import bounded_quadratic
-from ..parts.unit_response import strongest_unit
+from .activation_patterns import count_patterns, list_patterns
 from .convex_losses import conjugates, slopes
 from .two_layers import TwoLayers, as_examples, check_patterns, objective, read_model
+from .unit_response import strongest_unit
 
 __all__ = ["GlobalGap", "find_gap", "global_gap"]
 

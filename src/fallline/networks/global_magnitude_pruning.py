@@ -45,8 +45,8 @@ from jaxtyping import Array, Bool, Float, Int, PyTree
 from ..core import inputs, trees
 from ..core.errors import InputError, check_choice, check_count, check_fraction, guard, is_traced
 from ..core.setup import check_key
+from ..core.tracing.marks import follow
 from ..parts.dense import as_network
-from ..parts.programs import follow
 from ..parts.selection import largest_of_all
 
 __all__ = ["PrunedLayer", "PrunedModel", "gradual_pruning", "masked", "prune"]

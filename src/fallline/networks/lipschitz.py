@@ -17,8 +17,8 @@ import numpy as np
 from jaxtyping import Array, Float
 
 from ..core.errors import InputError, check_counts
+from ..core.tracing.marks import follow
 from ..parts.dense import as_network
-from ..parts.programs import follow
 from .conv_singular_values import conv_singular_values
 
 __all__ = ["lipschitz_bound"]

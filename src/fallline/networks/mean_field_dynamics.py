@@ -47,8 +47,8 @@ from ..core.setup import check_key
 from ..parts.dense import DenseNetwork, as_network
 from ..parts.layers import dense_layers
 from ..parts.sampling import key_of
-from ..parts.unit_response import best_unit, unit_response
-from ..parts.units import Outgoing, axes_like, check_axes, count_units, unit_potentials
+from .unit_response import best_unit, unit_response
+from .units import Outgoing, axes_like, check_axes, count_units, unit_potentials
 
 __all__ = ["UnitPotential", "mean_field_sgd", "unit_potential"]
 

@@ -46,7 +46,7 @@ from jaxtyping import Array, Bool, Float, Int, PyTree
 from ..core import trees
 from ..core.errors import InputError, check_choice, check_count, check_nonnegative
 from ..parts.sampling import key_of
-from ..parts.units import Outgoing, axes_like, check_axes, count_units, take_units, unit_potentials
+from .units import Outgoing, axes_like, check_axes, count_units, take_units, unit_potentials
 
 __all__ = ["BirthDeathState", "birth_death"]
 

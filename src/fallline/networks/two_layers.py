@@ -15,9 +15,9 @@ from ..core.errors import InputError, check_choice, check_count
 from ..parts.dense import DenseNetwork, as_network
 from ..parts.layers import dense_layers, has_biases, with_layers
 from ..parts.linear_bounds import linear_bounds
-from ..parts.units import take_units, unit_axes
 from .admm import compiled
 from .convex_losses import LOSSES, losses
+from .units import take_units, unit_axes
 
 __all__ = ["TwoLayers", "as_examples", "check_patterns", "objective", "read_model", "write_model"]
 

@@ -17,7 +17,7 @@ from jaxtyping import Array, PyTree
 from ..core import trees
 from ..core.compiling import with_problem
 from ..core.problem import Problem
-from .pieces import Pieces
+from ..core.tracing.pieces import Pieces
 from .sampling import unit_vector
 
 __all__ = ["Kinks", "nearest_kinks"]

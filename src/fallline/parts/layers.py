@@ -19,8 +19,8 @@ from jaxtyping import Array, PyTree
 
 from ..core import inputs
 from ..core.errors import InputError, is_traced
+from ..core.tracing.marks import follow
 from .dense import ACTIVATIONS, DenseNetwork
-from .programs import follow
 
 __all__ = ["Cut", "activations", "cut", "dense_layers", "has_biases", "with_layers"]
 

@@ -18,7 +18,7 @@ from jaxtyping import Array, Bool, Float, Int
 
 from ..core.errors import InputError, check_choice
 from ..core.inputs import as_floats
-from ..parts.gumbel_sinkhorn import best_permutation, soft_permutation, straight_through
+from .gumbel_sinkhorn import best_permutation, soft_permutation, straight_through
 from .networks import Network
 
 __all__ = ["NAMES", "Drawn", "FixedGraph", "LearntGraph", "density"]

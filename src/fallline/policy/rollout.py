@@ -14,11 +14,10 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Bool, Float, PyTree
 
-from ..core import trees
+from ..core import loop, trees
 from ..core.calls import COST, Calls, strong
 from ..core.chunk import choose
 from ..core.errors import InputError, check_count, check_fraction, is_traced
-from ..core.loop import minimize
 from ..core.memory import check_allocation
 from ..core.problem import Problem
 from ..core.solution import Solution
@@ -241,7 +240,7 @@ class EpisodeSolver(Solver):
 
 def train(problem: EpisodeProblem, policy: Any, solver: Solver, **options: Any) -> Solution:
     """`minimize`, whose status says if nothing was gained. A first policy without a return is an `InputError`."""
-    solution = minimize(problem, policy, solver, **options)
+    solution = loop.run(problem, policy, solver, **options)
     if is_traced(solution.value):
         return solution
     total, history = float(solution.measures["total_reward"]), solution.history

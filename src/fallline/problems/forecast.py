@@ -23,8 +23,8 @@ from ..core.solution import Solution
 from ..core.status import Ending
 from ..data.packaged import nile
 from ..data.table import read_table
-from ..front.trust_region import trust_region
 from ..inference import forecasting
+from ..solvers.trust_region import trust_region
 from .instance import Fan, Images, Instance, overruled, real
 
 __all__ = ["forecast"]

@@ -16,8 +16,8 @@ from jaxtyping import Float
 from ..core.errors import InputError, check_count, check_positive, is_traced
 from ..data.files import Observed, read_matrix
 from ..data.packaged import indian_pines
-from ..recovery.alternating_least_squares import alternating_least_squares
-from ..recovery.entries import Entries
+from ..recovery.low_rank.alternating_least_squares import alternating_least_squares
+from ..recovery.operators.entries import Entries
 from ..recovery.problem import Recovery
 from ..recovery.recover import default_stop, judged
 from ..recovery.starts import spectral

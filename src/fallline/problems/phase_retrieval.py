@@ -18,7 +18,7 @@ from jaxtyping import Array
 
 from ..core.errors import check_choice, check_count, check_positive
 from ..data.files import read_magnitudes
-from ..recovery.phase_retrieval import METHODS
+from ..recovery.phase.phase_retrieval import METHODS
 from ..recovery.problem import Recovery
 from ..recovery.recover import default_stop, judged
 from ..recovery.starts import start

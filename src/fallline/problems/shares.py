@@ -29,8 +29,8 @@ from ..core.status import Ending
 from ..core.stopping import StoppingRule
 from ..data.files import Mixtures, read_mixtures
 from ..data.packaged import PINES, indian_pines, indian_pines_survey
-from ..front.minimize import minimize
 from ..recovery.recover import judged
+from ..solvers.minimize import minimize
 from .instance import Images, Instance, overruled, real
 
 __all__ = ["shares"]

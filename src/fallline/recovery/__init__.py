@@ -1,14 +1,12 @@
 """Recover signals and low-rank matrices from measurements."""
 
-from .alternating_least_squares import alternating_least_squares
-from .bilinear import Convolutions, Pair, pair_distance
-from .blind_deconvolution import blind_deconvolution
-from .completion_least_squares import completion_least_squares
 from .convotron import OneFilter, convotron, filter_from_moments, patch_indices
-from .entries import Entries
-from .groups import GROUPS, nearest_orthogonal, nearest_permutation, nearest_rotation, unit_entries
-from .joint_alignment import Aligned, joint_alignment
-from .learned_proximal_networks import LearnedProximal, learned_proximal_networks
+from .deconvolution.bilinear import Convolutions, Pair, pair_distance
+from .deconvolution.blind_deconvolution import blind_deconvolution
+from .deconvolution.nonconvex_demixing import Deconvolved, nonconvex_demixing
+from .learned.learned_proximal_networks import LearnedProximal, learned_proximal_networks
+from .learned.neumann_networks import Restorer, neumann_networks
+from .learned.plug_and_play import plug_and_play
 from .losses import (
     LOSSES,
     Absolute,
@@ -20,10 +18,15 @@ from .losses import (
     TruncatedAmplitude,
     TruncatedPoisson,
 )
-from .matrix_completion import matrix_completion, observed
-from .matrix_sensing import matrix_sensing
-from .neumann_networks import Restorer, neumann_networks
-from .nonconvex_demixing import Deconvolved, nonconvex_demixing
+from .low_rank.alternating_least_squares import alternating_least_squares
+from .low_rank.completion_least_squares import completion_least_squares
+from .low_rank.matrix_completion import matrix_completion, observed
+from .low_rank.matrix_sensing import matrix_sensing
+from .low_rank.overparam_matrix_sensing import overparam_matrix_sensing
+from .low_rank.robust_pca import ObservedMatrix, RobustPCA, Trimmed, robust_pca, robust_pca_start, trimmed_gradient
+from .low_rank.scaled_gradient import scale_by_factor_grams, scaled_gradient
+from .low_rank.singular_value_projection import singular_value_projection
+from .low_rank.subgm_robust_recovery import check_schedule, sign_rip, small_signs, subgm_robust_recovery, subgradient
 from .operators import (
     CodedDiffraction,
     Dense,
@@ -36,21 +39,18 @@ from .operators import (
     gaussian_measurements,
     structured_sensing,
 )
-from .overparam_matrix_sensing import overparam_matrix_sensing
+from .operators.entries import Entries
+from .phase.phase_retrieval import phase_retrieval, wirtinger
+from .phase.random_init_phase_retrieval import leave_one_out, random_init_phase_retrieval, random_signs, state_evolution
 from .phase_diagram import PhaseDiagram, phase_diagram
-from .phase_retrieval import phase_retrieval, wirtinger
-from .phase_synchronization import Synchronized, phase_synchronization
-from .plug_and_play import plug_and_play
 from .problem import Recovery
-from .projected_power import PowerRun, projected_power
-from .random_init_phase_retrieval import leave_one_out, random_init_phase_retrieval, random_signs, state_evolution
 from .recover import Recovered, recover
-from .robust_pca import ObservedMatrix, RobustPCA, Trimmed, robust_pca, robust_pca_start, trimmed_gradient
-from .scaled_gradient import scale_by_factor_grams, scaled_gradient
-from .singular_value_projection import singular_value_projection
 from .starts import STARTS, random, signs, spectral, start
 from .structures import PSD, Factors, Structure, TwoFactors, Vector
-from .subgm_robust_recovery import check_schedule, sign_rip, small_signs, subgm_robust_recovery, subgradient
+from .synchronization.groups import GROUPS, nearest_orthogonal, nearest_permutation, nearest_rotation, unit_entries
+from .synchronization.joint_alignment import Aligned, joint_alignment
+from .synchronization.phase_synchronization import Synchronized, phase_synchronization
+from .synchronization.projected_power import PowerRun, projected_power
 
 __all__ = [
     "Absolute",

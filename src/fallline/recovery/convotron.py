@@ -46,11 +46,10 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, Int
 
-from ..core import trees
+from ..core import loop, trees
 from ..core.calls import Calls
 from ..core.errors import InputError, check_count, check_counts, check_flag, check_fraction, check_positive, warn
 from ..core.inputs import as_floats
-from ..core.loop import minimize
 from ..core.problem import EmpiricalRisk
 from ..core.solver import GRADIENT, MINIBATCH, Solver, State
 from ..core.stopping import StoppingRule
@@ -263,7 +262,7 @@ def convotron(
     check_positive("noise", noise)
     solver: Solver = Convotron(step_size, 1e-12)
     start = jnp.zeros(problem.filter_shape, jnp.result_type(problem.data[0]))
-    run = minimize(problem, start, solver if batch_size is None else Averaged(solver), steps=steps, key=key)
+    run = loop.run(problem, start, solver if batch_size is None else Averaged(solver), steps=steps, key=key)
     return judged(problem, run, noise)
 
 

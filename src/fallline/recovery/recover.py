@@ -13,10 +13,9 @@ import numpy as np
 import optax
 from jaxtyping import Array, PyTree
 
-from ..core import trees
+from ..core import loop, trees
 from ..core.errors import InputError, check_positive, is_traced
 from ..core.inputs import as_arrays
-from ..core.loop import minimize
 from ..core.optimizer import optimizer
 from ..core.setup import check_key
 from ..core.solution import Solution
@@ -89,7 +88,7 @@ def recover(
     **Raises:** `InputError` where an argument cannot be used.
     """
     if prior is not None:
-        from .plug_and_play import plug_and_play  # here, because that module builds on this one
+        from .learned.plug_and_play import plug_and_play  # here, because that module builds on this one
 
         if not callable(prior):
             raise InputError("prior", type(prior).__name__, "a denoiser: a function from a signal to a signal")
@@ -118,7 +117,7 @@ def run(
     check_positive("noise", noise)
     if isinstance(stop, str) and stop == "auto" and isinstance(solver, Solver):
         stop = solver.stopping() and default_stop(problem)  # a solver without a rule ends by its own test
-    found = judged(problem, minimize(problem, x0, solver, stop=stop, throw=throw, **options), noise)
+    found = judged(problem, loop.run(problem, x0, solver, stop=stop, throw=throw, **options), noise)
     if throw:
         found.raise_for_status()
     return found

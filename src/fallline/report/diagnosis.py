@@ -7,8 +7,8 @@ from pathlib import Path
 import numpy as np
 
 from ..core.records import environment, write_json
-from ..front.diagnose import Diagnosis
-from ..front.findings import Finding
+from ..diagnosis.diagnose import Diagnosis
+from ..diagnosis.rules import Finding
 from .figures import INK, new_figure, to_svg
 from .folder import check_folder
 from .page import Section, write_page

@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from ..front.race import Race
 from ..problems.instance import Classes, Fan
+from ..solvers.race import Race
 
 __all__ = ["INK", "history", "images", "new_figure", "race", "to_svg"]
 

@@ -8,8 +8,8 @@ from typing import Any
 
 from ..claims.claim import Verdict
 from ..claims.evidence import claims_of
+from ..claims.registry import Entry
 from ..core.records import write_json
-from ..front.registry import Entry
 from .figures import new_figure, to_svg
 from .page import Section, write_page
 

@@ -23,12 +23,12 @@ from typing import Any
 import numpy as np
 from jaxtyping import PyTree
 
+from ..certification.certify import escape
 from ..core.calls import COST
 from ..core.certificate import Certificate, Verdict
 from ..core.errors import InputError
 from ..core.records import environment, write_json
 from ..core.solution import Solution
-from ..front.certify import escape
 from . import figures
 from .page import Section, write_page
 from .points import save_point

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from ..core.records import environment, write_json
-from ..front.race import Race, Row
+from ..solvers.race import Race, Row
 from . import figures
 from .page import Section, write_page
 

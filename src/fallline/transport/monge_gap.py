@@ -42,7 +42,7 @@ from jaxtyping import Array, Float
 from scipy.optimize import linear_sum_assignment
 from scipy.spatial.distance import cdist
 
-from ..core import trees
+from ..core import loop, trees
 from ..core.errors import (
     InputError,
     check_choice,
@@ -53,7 +53,6 @@ from ..core.errors import (
     is_traced,
     warn,
 )
-from ..core.loop import minimize
 from ..core.memory import check_allocation
 from ..core.optimizer import optimizer
 from ..core.setup import check_key
@@ -180,7 +179,7 @@ def monge_gap(
     strength, unit, epsilon, steps = float(strength), float(unit), float(epsilon), int(steps)
     problem = MapFitting(x, y, frame, strength, unit, epsilon, function, fit, size)
     adam = optimizer(falling_adam, learning_rate=float(learning_rate), steps=steps)
-    run = minimize(problem, network, adam, steps=steps, stop=None, every=100, key=int(rng.integers(2**31)))
+    run = loop.run(problem, network, adam, steps=steps, stop=None, every=100, key=int(rng.integers(2**31)))
     network, ending = run.x, run.status
     if ending.ending is not Ending.STEP_LIMIT:
         warn(f"steps: the training ended after {int(ending.step)} of {steps}: {ending.name}. {ending.advice}")

@@ -3,7 +3,7 @@
 import dataclasses
 
 from conformance.checks import claims_are_complete
-from fallline.front.registry import catalog
+from fallline.claims.registry import catalog
 
 CAUGHT_BY = claims_are_complete
 CASE = dataclasses.replace(catalog()["diffgrad"], id="claimless")

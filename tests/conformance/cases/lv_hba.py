@@ -11,7 +11,7 @@ import numpy as np
 from conformance.cases.bilevel import fits, follows
 from conformance.checks import Case, ticked
 from fallline.bilevel import CoupledBilevel, lv_hba
-from fallline.parts.polyhedra import HalfSpace
+from fallline.bilevel.polyhedra import HalfSpace
 
 
 class CountedCoupled(CoupledBilevel):

@@ -8,7 +8,7 @@ import numpy as np
 from conformance.checks import Case
 from conformance.instances import CountedRecovery
 from fallline.recovery import Dense, Factors, Squared, TwoFactors
-from fallline.recovery.overparam_matrix_sensing import overparam_matrix_sensing
+from fallline.recovery.low_rank.overparam_matrix_sensing import overparam_matrix_sensing
 
 
 def matrices(dtype, tick):

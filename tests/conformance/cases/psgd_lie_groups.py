@@ -6,7 +6,7 @@ from conformance.checks import OptaxCase
 from conformance.instances import near_the_saddle, on, saddle
 from fallline import optimizer
 from fallline.descent import psgd_lie_groups
-from fallline.parts.lie_groups import LowRank
+from fallline.descent.lie_groups import LowRank
 
 CASE = on(
     saddle,

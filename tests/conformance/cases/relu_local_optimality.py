@@ -11,8 +11,8 @@ import jax.numpy as jnp
 from conformance.checks import Case, ticked
 from conformance.instances import X, near_the_saddle
 from fallline.core.problem import Objective
+from fallline.core.tracing.pieces import Kinked, Piece
 from fallline.landscape import KinkConditions, polish, relu_local_optimality
-from fallline.parts.pieces import Kinked, Piece
 
 
 def bent(x):

@@ -12,7 +12,7 @@ import numpy as np
 from jaxtyping import Array, Float
 
 from ...bilevel import Bilevel, bilevel_penalty, bilevel_penalty_single_loop
-from ...core.loop import minimize
+from ...core import loop
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
 from ..statistics import exponent
@@ -140,7 +140,7 @@ def _ends(track: Track, **changed: Any) -> Measured:
     problem = Bilevel(found.upper, found.lower)
     for name, (factory, options, _) in track(RUNS.items(), "settings"):
         solver = factory(**{**options, **changed})
-        run = minimize(problem, (np.ones(4), np.zeros(10)), solver, steps=3000, every=1000)
+        run = loop.run(problem, (np.ones(4), np.zeros(10)), solver, steps=3000, every=1000)
         ends[name] = float(np.linalg.norm(found.gradient(np.asarray(run.x[0]))))
     return ends
 

@@ -10,9 +10,8 @@ import numpy as np
 from jaxtyping import Array, Float
 
 from ...bilevel import Bilevel, bo_rep, example_weights
-from ...core import trees
+from ...core import loop, trees
 from ...core.calls import Calls
-from ...core.loop import minimize
 from ...problems.digits import digits
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
@@ -104,7 +103,7 @@ def _descents(track: Track, scales: tuple[int, ...], normalized: bool) -> Measur
             solver = bo_rep(
                 step_size, lower_step_size=0.3, system_step_size=0.1, refinement=refinement, normalized=normalized
             )
-            run = minimize(problem, x, solver, steps=1500, stop=None, key=scale)
+            run = loop.run(problem, x, solver, steps=1500, stop=None, key=scale)
             x, path = run.x, [*path, *np.asarray(run.history["hypergradient"], float)]
         found[str(scale)] = {"least of the last 50": min(path[-50:]), "mean of them": float(np.mean(path[-50:]))}
         found[str(scale)]["path"] = [float(norm) for norm in path[::50]]

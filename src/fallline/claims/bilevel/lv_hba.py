@@ -13,8 +13,8 @@ import numpy as np
 from jaxtyping import Array, Float
 
 from ...bilevel import CoupledBilevel, lv_hba
-from ...core.loop import minimize
-from ...parts.polyhedra import Affine, HalfSpace
+from ...bilevel.polyhedra import Affine, HalfSpace
+from ...core import loop
 from ...parts.prox import Prox
 from ..claim import Check, Checks, Claim, Measured, Scale, Track
 from ..statistics import standard_error
@@ -64,13 +64,13 @@ def _errors(track: Track, n: int, times: float) -> Measured:
     tied = Scaled(_near, _flat, Affine(np.ones((1, 3 * n)), np.zeros(1)), times)
     far = np.full(n, 10.0)
     for steps, growth in ((4000, 0.3), (16000, 0.49)):
-        run = minimize(tied, (far, {"first": far, "second": far}), lv_hba(growth=growth), steps=steps, every=steps)
+        run = loop.run(tied, (far, {"first": far, "second": far}), lv_hba(growth=growth), steps=steps, every=steps)
         found[f"equation, {steps} steps"] = float(np.linalg.norm(run.x[0] + 0.3) / np.linalg.norm(0.3 * np.ones(n)))
     below = Scaled(_planar, _double, HalfSpace((np.array(-1.0), np.array(1.0)), 0.0), times)
     solver = lv_hba(0.1, inner_step_size=0.2, proximity=1.0, penalty=1.0, growth=0.1)
     errors = []
     for start in track(STARTS, "starts"):
-        run = minimize(below, tuple(np.array(a) for a in start), solver, steps=40_000, every=1000)
+        run = loop.run(below, tuple(np.array(a) for a in start), solver, steps=40_000, every=1000)
         errors.append(max(abs(float(a) - 1.5) for a in run.x))
     return {**found, "inequality, worst of four starts": max(errors)}
 
@@ -164,7 +164,7 @@ def _machines(track: Track, seeds: int, wrong: bool) -> Measured:
         found["common"].append(max(common, key=lambda machine: machine.score(*held)).score(*test))
         problem = Machine(train, (held[0], -held[1]) if wrong else held)
         solver = lv_hba(0.5, inner_step_size=0.5, multiplier_step_size=0.5, penalty=0.2)
-        run = minimize(problem, (np.full(300, 0.5), np.zeros(300)), solver, steps=20_000, every=10_000)
+        run = loop.run(problem, (np.full(300, 0.5), np.zeros(300)), solver, steps=20_000, every=10_000)
         penalties = np.maximum(UNIT * np.asarray(run.x[0]), 1e-9)
         found["learned"].append(SVC(kernel="linear", C=1.0).fit(*train, sample_weight=penalties).score(*test))
     return found

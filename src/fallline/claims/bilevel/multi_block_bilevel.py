@@ -15,10 +15,10 @@ import numpy as np
 from jaxtyping import Array, Float
 
 from ...bilevel import BilevelBlocks, multi_block_bilevel
+from ...bilevel.recursive_momentum import msvr, msvr_gamma
+from ...core import loop
 from ...core.calls import Calls
-from ...core.loop import minimize
 from ...core.sweep import sweep
-from ...parts.recursive_momentum import msvr, msvr_gamma
 from ...problems.digits import digits
 from ..claim import Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
@@ -238,7 +238,7 @@ def _shared(track: Track, seeds: int, shuffled: bool) -> Measured:
         train, held, test = _tasks(seed)
         problem = BilevelBlocks(held_out, weighted, upper_data=held, lower_data=train)
         solver = multi_block_bilevel(100.0, blocks=10, weight=0.1)
-        run = minimize(problem, (np.zeros(TRAIN), np.zeros((50, 65))), solver, steps=600, key=seed, every=600)
+        run = loop.run(problem, (np.zeros(TRAIN), np.zeros((50, 65))), solver, steps=600, key=seed, every=600)
         weights = np.asarray(jax.nn.sigmoid(run.x[0]))
         if shuffled:
             weights = np.random.default_rng(seed).permutation(weights)

@@ -17,7 +17,7 @@ from jaxtyping import Array, Float
 
 from ...blackbox.consensus_based_optimization import consensus_based_optimization, consensus_hopping
 from ...blackbox.problem import simulator
-from ...core.loop import minimize
+from ...core import loop
 from ...core.solver import Solver
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
@@ -29,7 +29,7 @@ __all__ = ["CLAIMS"]
 @functools.partial(jax.jit, static_argnames=("fn", "steps"))
 def _ends(fn: Callable[[Array], Array], solver: Solver, start: Array, keys: Array, steps: int) -> Array:
     def run(key: Array) -> Array:
-        return minimize(simulator(fn), start, solver, steps=steps, stop=None, key=key, record=()).x
+        return loop.run(simulator(fn), start, solver, steps=steps, stop=None, key=key, record=()).x
 
     return jax.vmap(run)(keys)
 
@@ -222,7 +222,7 @@ def _one_bowl(scale: Scale, seeds: int) -> Built:
 
 def _hops(track: Track, runs: int, solver: Solver) -> Measured:
     start, problem = jnp.full(1, HOP_START), simulator(_bowl)
-    ends = [minimize(problem, start, solver, steps=1, key=seed, record=()) for seed in track(range(runs), "seeds")]
+    ends = [loop.run(problem, start, solver, steps=1, key=seed, record=()) for seed in track(range(runs), "seeds")]
     return {
         "point": [float(end.x[0]) for end in ends],
         "implied gradient": [float(end.state.implied_gradient[0]) for end in ends],

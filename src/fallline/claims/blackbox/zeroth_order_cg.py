@@ -19,8 +19,8 @@ from ...blackbox.estimators import forward_differences
 from ...blackbox.problem import ValuesOnly, simulator
 from ...blackbox.zeroth_order_cg import ZerothOrderCG, zeroth_order_cg
 from ...blackbox.zeroth_order_descent import truncated_zeroth_order_sgd, zeroth_order_sgd
+from ...core import loop
 from ...core.calls import Calls
-from ...core.loop import minimize
 from ...core.problem import Objective
 from ...core.solver import Solver
 from ...parts.prox import Box, Prox
@@ -78,7 +78,7 @@ def _gaps(track: Track, problem: ValuesOnly, seeds: int, step: float | None) -> 
         solver = zeroth_order_cg(
             1 / math.sqrt(steps) if step is None else step, estimator=forward_differences(directions)
         )
-        runs = [minimize(problem, np.zeros(20), solver, steps=steps, key=seed) for seed in range(seeds)]
+        runs = [loop.run(problem, np.zeros(20), solver, steps=steps, key=seed) for seed in range(seeds)]
         found[f"{steps} steps, {directions} directions"] = float(np.mean([run.history["true_gap"] for run in runs]))
     return found
 
@@ -133,7 +133,7 @@ def _values(track: Track, sizes: Sequence[int], method: str) -> Measured:
     found: dict[str, Any] = {}
     for d in track(sizes, "dimensions"):
         solver, steps = _sparse_solver(method, d)
-        run = minimize(simulator(_sparse), np.zeros(d), solver, steps=steps, key=0, every=steps // 40)
+        run = loop.run(simulator(_sparse), np.zeros(d), solver, steps=steps, key=0, every=steps // 40)
         found[str(d)] = {"value": run.history["value"], "calls": int(run.calls.value), "every": steps // 40}
     return found
 
@@ -249,7 +249,7 @@ def _attacks(solver: ZerothOrderCG, pixels: Array, labels: Array, low: Array, hi
 
     def attack(x: Array, label: Array, low: Array, high: Array, key: Array) -> Array:
         problem = ValuesOnly(Objective(_lead, (label, weights, offsets)), within=Box(low, high))
-        return minimize(problem, x, solver, steps=ATTACK_STEPS, stop=None, key=key, record=()).x
+        return loop.run(problem, x, solver, steps=ATTACK_STEPS, stop=None, key=key, record=()).x
 
     return jax.vmap(attack)(pixels, labels, low, high, keys)
 

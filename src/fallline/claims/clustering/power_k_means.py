@@ -17,11 +17,11 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, Int
 
+from ...clustering.partitions import adjusted_rand_index, variation_of_information
 from ...clustering.power_k_means import PowerKMeans, power_k_means
-from ...core.loop import minimize
+from ...core import loop
 from ...core.solver import Solver
 from ...parts.k_means import KMeans, assign, k_means_plus_plus, lloyd
-from ...parts.partitions import adjusted_rand_index, variation_of_information
 from ...problems.digits import digits
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
@@ -48,7 +48,7 @@ class Ends:
 @jax.jit
 def _run_each(solver: Solver, points: Float[Array, "... n d"], starts: Float[Array, "runs k d"]) -> Any:
     def run(points: Float[Array, "n d"], start: Float[Array, "k d"]) -> Any:
-        end = minimize(KMeans(points), start, solver, steps=1000, record=())
+        end = loop.run(KMeans(points), start, solver, steps=1000, record=())
         return end.x, end.value, end.calls.gradient
 
     if points.ndim == 2:

@@ -15,8 +15,8 @@ import numpy as np
 from jaxtyping import Array
 
 from ...constrained.exact_augmented_lagrangian import exact_augmented_lagrangian
+from ...core import loop
 from ...core.constrained import Constrained
-from ...core.loop import minimize
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import COLORS, curves
 from ..tables import standardized
@@ -121,7 +121,7 @@ def _named(scale: Scale, seeds: int) -> Built:
 
 
 def _solve(problem: Constrained, start: Any, seed: int = 0, **options: Any) -> Any:
-    return minimize(problem, np.array(start, float), exact_augmented_lagrangian(**options), steps=STEPS, key=seed)
+    return loop.run(problem, np.array(start, float), exact_augmented_lagrangian(**options), steps=STEPS, key=seed)
 
 
 def _of(run: Any) -> dict[str, Any]:

@@ -18,7 +18,7 @@ from jaxtyping import Array, Float
 from ...constrained.model_function_cg import model_function_cg
 from ...constrained.models import Composite, Factorization, ModelFunction, Smooth
 from ...constrained.sets import L1Ball, within
-from ...core.loop import minimize
+from ...core import loop
 from ...parts.prox import L1, Ball, Box
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
@@ -89,7 +89,7 @@ def _fits(
     track: Track, data: Any, starts: Sequence[Any], subgradient: list[float], model: Callable[..., ModelFunction]
 ) -> Measured:
     problem = model(data)
-    runs = [minimize(problem, x, model_function_cg(), steps=STEPS, stop=None) for x in track(starts, "starts")]
+    runs = [loop.run(problem, x, model_function_cg(), steps=STEPS, stop=None) for x in track(starts, "starts")]
     return {
         "value": [np.asarray(run.history["value"]).tolist() for run in runs],
         "gap": [np.asarray(run.history["gap"]).tolist() for run in runs],
@@ -163,7 +163,7 @@ def _factors(track: Track, pixels: Any, radius: float, least: float, seeds: int,
         draw = np.random.default_rng(seed)
         start = {"left": draw.normal(size=(len(pixels), RANK)), "right": draw.normal(size=(RANK, pixels.shape[1]))}
         start = {name: size * radius * a / np.linalg.norm(a) for name, a in start.items()}
-        runs.append(minimize(problem, start, model_function_cg(), steps=200, stop=None))
+        runs.append(loop.run(problem, start, model_function_cg(), steps=200, stop=None))
     return {
         "excess": [(np.asarray(run.history["value"]) / least - 1).tolist() for run in runs],
         "norm": max(float(np.linalg.norm(a)) / radius for run in runs for a in run.x.values()),

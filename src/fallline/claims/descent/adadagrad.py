@@ -12,12 +12,12 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float
 
-from ...core.loop import minimize
+from ...core import loop
 from ...core.optimizer import optimizer
 from ...core.problem import FiniteSum
 from ...core.stopping import call_budget
 from ...descent.adadagrad import AdAdaGrad, adadagrad, adagrad
-from ...parts.batch_size import InnerProductTest, NormTest
+from ...descent.batch_size import InnerProductTest, NormTest
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import COLORS
 from ..network import losses, scores, split, start
@@ -121,7 +121,7 @@ def _end(problem: Stream, test: Any, size: int | None, seed: int) -> dict[str, A
     solver = adadagrad(1.0, test=test, batch_size=first, max_batch_size=most, replace=False, initial_accumulator=1.0)
     steps, stop = (BUDGET // first, _enough(test, math.inf)) if size else (1000, _enough(test, BUDGET / MICRO))
     names = ("gradient_norm", "batch_size", "samples")
-    run = minimize(problem, jnp.ones(len(VARIANCES)), solver, steps=steps, stop=stop, key=seed, record=names, every=1)
+    run = loop.run(problem, jnp.ones(len(VARIANCES)), solver, steps=steps, stop=stop, key=seed, record=names, every=1)
     history = {name: np.asarray(run.history[name]) for name in names}
     last = int(np.flatnonzero(history["samples"] <= BUDGET)[-1])
     squared = history["gradient_norm"] ** 2
@@ -233,7 +233,7 @@ def _accuracy_and_steps(problem: FiniteSum, test: Any, solver: AdAdaGrad, seed: 
 
     def run(steps: int, every: int, micro_batches: float) -> Any:
         how: dict[str, Any] = {"stop": _enough(solver.test, micro_batches), "every": every, "record": ("samples",)}
-        return minimize(problem, start(jax.random.key(1000 + seed)), solver, steps=steps, key=seed, **how)
+        return loop.run(problem, start(jax.random.key(1000 + seed)), solver, steps=steps, key=seed, **how)
 
     steps = SAMPLES // int(solver.batch_size)
     if int(solver.max_batch_size) > int(solver.batch_size):

@@ -10,7 +10,7 @@ import numpy as np
 import optax
 from jaxtyping import Array, Float
 
-from ...core.loop import minimize
+from ...core import loop
 from ...core.optimizer import optimizer
 from ...core.problem import FiniteSum, Objective
 from ...descent.diffgrad import diffgrad
@@ -52,7 +52,7 @@ def _ends(track: Track, **options: Any) -> Measured:
     ends = {}
     for name, (fn, minimizer) in track(CURVES.items(), "curves"):
         # `smooth` bears on certificates only; the loop needs the derivative where there is one.
-        run = minimize(Objective(fn, smooth=True), jnp.asarray(-1.0), update, steps=300, stop=None)
+        run = loop.run(Objective(fn, smooth=True), jnp.asarray(-1.0), update, steps=300, stop=None)
         ends[name] = {"x": float(run.x), "gap": float(run.value) - float(fn(jnp.asarray(minimizer)))}
     return ends
 
@@ -118,7 +118,7 @@ def _loss(update: Any, rate: float, seeds: int, scale: float = 1.0) -> float:
     problem = FiniteSum(_scaled_losses, rows, batch_size=64)
     solver = optimizer(update, learning_rate=rate)
     starts = [start(jax.random.key(1000 + seed)) for seed in range(seeds)]
-    runs = [minimize(problem, x, solver, steps=15 * 29, stop=None, key=seed) for seed, x in enumerate(starts)]
+    runs = [loop.run(problem, x, solver, steps=15 * 29, stop=None, key=seed) for seed, x in enumerate(starts)]
     return geometric_mean([float(run.value) / scale for run in runs])
 
 

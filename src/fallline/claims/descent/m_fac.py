@@ -13,9 +13,9 @@ import optax
 from jaxtyping import Array, Float, Int
 
 from ...core.problem import FiniteSum
+from ...descent.gram import inverse_of_vector
 from ...descent.m_fac import m_fac, scale_by_m_fac
 from ...descent.m_fac_static import inverse_fisher, m_fac_prune
-from ...parts.gram import inverse_of_vector
 from ...problems.digits import digits
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves

@@ -13,12 +13,12 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from ...core.loop import minimize
+from ...certification.certify import certify
+from ...core import loop
 from ...core.optimizer import optimizer
 from ...core.problem import Problem
 from ...core.solver import Solver
 from ...descent.perturbed_gradient_descent import perturbed_gradient_descent, theory_parameters
-from ...front.certify import certify
 from ...problems.linear_autoencoder import linear_autoencoder, principal_components, widen_autoencoder
 from ...problems.saddle import saddle
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
@@ -71,7 +71,7 @@ def _escapes(track: Track, sizes: Sequence[int], seeds: int, solver: Callable[..
         how = solver(**parameters)
         caps[str(size)], taken[str(size)] = cap, []
         for seed in range(seeds):
-            run = minimize(made.problem, x, how, steps=cap, stop=None, key=seed, record=("value",))
+            run = loop.run(made.problem, x, how, steps=cap, stop=None, key=seed, record=("value",))
             left = first_below(run.history["value"], -0.1)
             taken[str(size)].append(cap + 1 if left is None else left)
     return {"steps": taken, "patience": caps}
@@ -136,7 +136,7 @@ def _widened(scale: Scale, seeds: int) -> Built:
 
 def _errors(track: Track, problem: Problem, start: Any, optimum: float, seeds: int, solver: Solver) -> Measured:
     runs = [
-        minimize(problem, start, solver, steps=20_000, stop=None, key=seed) for seed in track(range(seeds), "seeds")
+        loop.run(problem, start, solver, steps=20_000, stop=None, key=seed) for seed in track(range(seeds), "seeds")
     ]
     return {
         "relative error": [float(run.value) / optimum - 1 for run in runs],

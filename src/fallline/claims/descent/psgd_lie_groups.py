@@ -11,9 +11,9 @@ import numpy as np
 import optax
 from jaxtyping import Array, Float
 
+from ...descent.lie_groups import Dense, Group, Kronecker
 from ...descent.psgd_lie_groups import psgd_lie_groups
 from ...parts.curvature import gradient_and_hvp, probe
-from ...parts.lie_groups import Dense, Group, Kronecker
 from ...problems.rosenbrock import rosenbrock
 from ..claim import Built, Check, Claim, Measured, Scale, Track
 from ..network import split

@@ -12,13 +12,13 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
-from ...core.loop import minimize
+from ...core import loop
 from ...core.problem import EmpiricalRisk
 from ...core.stopping import gradient_norm
+from ...descent.folded_concave import SCAD
 from ...descent.rapdual import Blocks, MultiBlock, RaDual
 from ...descent.rapgrad import RaGrad, coefficients, default_inner_steps
 from ...descent.rapgrad_rapdual import rapgrad_rapdual
-from ...parts.folded_concave import SCAD
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import COLORS, curves
 from ..statistics import first_below, fit_line, geometric_mean
@@ -168,7 +168,7 @@ def _rapgrad(one: Regression, seed: int, merged: bool) -> tuple[float, Curve]:
     m = len(one.rows)
     problem, weight = (one.problem(1), m) if merged else (one.problem(), 1)
     steps = default_inner_steps(problem.size, one.mu, one.smoothness)
-    run = minimize(
+    run = loop.run(
         problem,
         problem.start,
         rapgrad_rapdual(problem, mu=one.mu, smoothness=one.smoothness, inner_steps=steps),
@@ -466,7 +466,7 @@ def _constrained(track: Track, pairs: Sequence[Any], mu: float, outer: int, inne
     runs = []
     for seed, (problem, _) in enumerate(track(pairs, "seeds")):
         solver = rapgrad_rapdual(problem, mu=mu, smoothness=1.0, inner_steps=inner)
-        runs.append(minimize(problem, problem.start(), solver, steps=outer, stop=None, key=seed))
+        runs.append(loop.run(problem, problem.start(), solver, steps=outer, stop=None, key=seed))
     return {
         "infeasibility": [float(problem.infeasibility(run.x)) for (problem, _), run in zip(pairs, runs, strict=True)],
         "stationarity": [float(run.gradient_norm) ** 2 for run in runs],

@@ -11,7 +11,7 @@ import numpy as np
 import optax
 from jaxtyping import Array, Float
 
-from ...core.loop import minimize
+from ...core import loop
 from ...core.optimizer import optimizer
 from ...core.solver import Solver
 from ...core.sweep import sweep
@@ -67,7 +67,7 @@ def _descents(track: Track, problem: TargetLoss, eta: float) -> Measured:
     """The loss after each of 100 target gradients, for each number of inner steps; and gradient descent's."""
 
     def losses(solver: Solver) -> np.ndarray:
-        run = minimize(problem, _start(problem), solver, steps=CALLS, stop=None, record=("value",))
+        run = loop.run(problem, _start(problem), solver, steps=CALLS, stop=None, record=("value",))
         return np.asarray(run.history["value"])
 
     rows = problem.data[0]

@@ -13,7 +13,7 @@ import numpy as np
 import optax
 from jaxtyping import Array, Float
 
-from ...core.loop import minimize
+from ...core import loop
 from ...core.status import Ending
 from ...distributed.aggregators import Aggregator, IterativeFiltering, Mean, Median, TrimmedMean
 from ...distributed.attacks import (
@@ -28,10 +28,10 @@ from ...distributed.attacks import (
     SignFlip,
 )
 from ...distributed.byzantine_pgd import ball_marginal, byzantine_pgd
+from ...distributed.codecs import Plain
 from ...distributed.round import Round
 from ...distributed.rules import Gradient, Step
 from ...distributed.sharded import Sharded
-from ...parts.codecs import Plain
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
 
@@ -56,13 +56,13 @@ class Attacked:
         """Gradient descent on the robust aggregates: the baseline."""
         server = Step(optax.sgd, learning_rate=STEP_SIZE)
         solver = Round(Gradient(), Plain(), aggregator or self.aggregator, None, server, attack=self.attack)
-        return minimize(self.problem, self.start, solver, steps=rounds, key=0)
+        return loop.run(self.problem, self.start, solver, steps=rounds, key=0)
 
     def perturbed(self, radius: float, seed: int, aggregator: Aggregator | None = None) -> Any:
         """A run of ByzantinePGD."""
         how: dict[str, Any] = {"radius": radius, "attack": self.attack, **self.parameters}
         solver = byzantine_pgd(STEP_SIZE, aggregator or self.aggregator, **how)
-        return minimize(self.problem, self.start, solver, steps=5000, key=seed)
+        return loop.run(self.problem, self.start, solver, steps=5000, key=seed)
 
 
 def _ends(track: Track, instances: Sequence[Attacked], radius: float) -> Measured:

@@ -11,7 +11,7 @@ import dataclasses
 import functools
 from typing import Any
 
-from ...core.loop import minimize
+from ...core import loop
 from ...distributed.co2 import co2
 from ...distributed.sharded import Sharded
 from ..claim import Built, Check, Claim, Measured, Scale, Track
@@ -34,7 +34,7 @@ def _losses(track: Track, problem: Sharded, seeds: int, beside: dict[str, Any], 
         solver = co2(**{**options, **changes})
         how = dict[str, Any](steps=600 // solver.local_steps, every=20 // solver.local_steps)
         found[name] = [
-            minimize(problem, network(seed), solver, key=seed, **how).history["value"].tolist() for seed in range(seeds)
+            loop.run(problem, network(seed), solver, key=seed, **how).history["value"].tolist() for seed in range(seeds)
         ]
     return found
 

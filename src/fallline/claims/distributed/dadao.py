@@ -16,8 +16,8 @@ import numpy as np
 from ...core.solver import with_array_numbers
 from ...distributed.dadao import dadao
 from ...distributed.extra import extra
+from ...distributed.graphs import named_graph
 from ...distributed.sharded import Sharded
-from ...parts.graphs import named_graph
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import COLORS, curves
 from ..statistics import first_below, fit_line

@@ -12,7 +12,7 @@ from typing import Any
 import jax.numpy as jnp
 import numpy as np
 
-from ...core.loop import minimize
+from ...core import loop
 from ...distributed.decentralized_noise import PLACEMENTS, decentralized_noise
 from ...distributed.sharded import Sharded, shard
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
@@ -42,7 +42,7 @@ def _opposites(track: Track, data: Any, seeds: int, placements: tuple[str, ...],
     problem, found = Sharded(loss, data), {}
     for placement in track(placements, "placements"):
         solver = functools.partial(decentralized_noise, 0.01, placement=placement, relative_to=None)
-        run = functools.partial(minimize, problem, np.zeros(6), steps=20)
+        run = functools.partial(loop.run, problem, np.zeros(6), steps=20)
         plain = run(solver(0), key=0)
         pairs = [[run(solver(0.05, mirrored=sign), key=seed) for sign in (False, True)] for seed in range(seeds)]
         moves = np.array([[one.x - plain.x for one in pair] for pair in pairs])
@@ -99,7 +99,7 @@ def _learners(regimes: dict[str, Any], scale: Scale, seeds: int) -> Built:
             )  # repeated, so that all regimes share a program
             problem = Sharded(loss, shard((pixels[rows], told[rows]), learners), 10)
             solver = decentralized_noise(0.5, size, placement=placement, local_steps=steps)
-            run = minimize(problem, network(seed), solver, steps=1500 // steps, key=seed, every=100)
+            run = loop.run(problem, network(seed), solver, steps=1500 // steps, key=seed, every=100)
             found += 100 * np.array([accuracy(run.state.clients, test), accuracy(run.x, test)]) / seeds
         return {"local": float(found[0]), "averaged": float(found[1])}
 

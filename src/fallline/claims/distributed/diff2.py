@@ -12,7 +12,7 @@ from typing import Any
 import jax.numpy as jnp
 import numpy as np
 
-from ...core.loop import minimize
+from ...core import loop
 from ...data.packaged import health_insurance
 from ...distributed.diff2 import diff2
 from ...distributed.sharded import Sharded, shard
@@ -59,7 +59,7 @@ def _insurance(rows: int, scale: Scale, seeds: int) -> Built:
     def run(setting: dict[str, Any], seed: int) -> tuple[float, float, list[float]]:
         """The means of ‖∇f‖² and of the loss over the last tenth of the rounds, and 61 values of the first."""
         rounds = setting["rounds"]
-        history = minimize(problem, _start(seed), solver(setting), steps=rounds, key=seed, every=rounds // 60).history
+        history = loop.run(problem, _start(seed), solver(setting), steps=rounds, key=seed, every=rounds // 60).history
         squares = history["gradient_norm"] ** 2
         return float(squares[-6:].mean()), float(history["value"][-6:].mean()), squares.tolist()
 

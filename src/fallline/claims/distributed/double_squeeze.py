@@ -17,17 +17,16 @@ import numpy as np
 import optax
 from jaxtyping import Array
 
-from ...core import trees
-from ...core.loop import minimize
+from ...core import loop, trees
 from ...core.solver import begin
 from ...core.sweep import sweep
 from ...distributed.aggregators import Mean
+from ...distributed.codecs import QSGD, Codec, Plain, RandomK, Signs, TopK
 from ...distributed.double_squeeze import double_squeeze
+from ...distributed.feedback import ErrorFeedback
 from ...distributed.round import Round
 from ...distributed.rules import Adopt, Gradient, Step
 from ...distributed.sharded import Sharded
-from ...parts.codecs import QSGD, Codec, Plain, RandomK, Signs, TopK
-from ...parts.feedback import ErrorFeedback
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import COLORS, curves
 from ..statistics import exponent, first_below
@@ -72,7 +71,7 @@ def _losses(track: Track, problems: Mapping[str, Sharded], seeds: int, all_metho
 def _runs(problem: Sharded, solver: Round, seeds: int) -> dict[str, Any]:
     account = solver.account(problem, network(0))
     how = dict[str, Any](steps=600, every=EVERY, record=("value",))
-    runs = [minimize(problem, network(seed), solver, key=seed, **how) for seed in range(seeds)]
+    runs = [loop.run(problem, network(seed), solver, key=seed, **how) for seed in range(seeds)]
     sent = {"up": account.up, "down": account.down, "dense": account.dense}
     return {**sent, "loss": [float(run.value) for run in runs], "curve": runs[0].history["value"].tolist()}
 

@@ -20,14 +20,14 @@ from jaxtyping import Array, Float
 from scipy.optimize import minimize as scipy_minimize
 from scipy.sparse import csr_array
 
-from ...core.loop import minimize
+from ...core import loop
 from ...distributed.channels import StaleReads
+from ...distributed.codecs import QSGD, Plain, RandomK, TopK
+from ...distributed.feedback import ErrorFeedback
 from ...distributed.mem_sgd import mem_sgd
 from ...distributed.rules import Gradient
 from ...distributed.sharded import Sharded
 from ...parts.averaging import Averaged
-from ...parts.codecs import QSGD, Plain, RandomK, TopK
-from ...parts.feedback import ErrorFeedback
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
 from ..statistics import geometric_mean
@@ -78,7 +78,7 @@ class Logistic:
         for seed in range(self.seeds):
             with warnings.catch_warnings():  # one of the claims is on a shift that is too small
                 warnings.filterwarnings("ignore", "shift: ")
-                run = minimize(self.problem, x0, solver, key=seed, **how)
+                run = loop.run(self.problem, x0, solver, key=seed, **how)
             row["excess"].append([float(v) - self.least for v in run.history["value"]])
         return row
 
@@ -153,7 +153,7 @@ def _identity(instance: Logistic, link: str) -> float:
     solver = instance.solver(link, instance.shift)
     adding = eqx.tree_at(lambda s: s.solver.worker, solver, Adding(solver.solver.worker.step_size))  # type: ignore[attr-defined]
     x0 = np.zeros(instance.dimension)
-    state = minimize(instance.problem, x0, adding, steps=instance.problem.size, key=0, stop=None).state.inner
+    state = loop.run(instance.problem, x0, adding, steps=instance.problem.size, key=0, stop=None).state.inner
     kept = 0 if state.uplink is None else np.sum(state.uplink, axis=(0, 1))
     return float(np.max(np.abs(state.x - kept - (x0 - np.sum(state.worker, axis=0)))))
 

@@ -9,11 +9,11 @@ from typing import Any
 
 import numpy as np
 
+from ...distributed.graphs import Graph
 from ...distributed.network_lasso import network_lasso_path
 from ...distributed.node_problems import linear_loss
 from ...distributed.sharded import Sharded
-from ...parts.fourier import fourier_features
-from ...parts.graphs import Graph
+from ...federated.fourier import fourier_features
 from ..claim import Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
 

@@ -19,14 +19,14 @@ import numpy as np
 import optax
 from jaxtyping import Array, Float
 
-from ...core.loop import minimize
+from ...core import loop
 from ...distributed.aggregators import Mean
 from ...distributed.attacks import Attack, RandomSigns, SignFlip
+from ...distributed.codecs import Plain, Signs
 from ...distributed.round import Round
 from ...distributed.rules import Gradient, Momentum, Step
 from ...distributed.sharded import Sharded, shard
 from ...distributed.sign_sgd_majority_vote import sign_failure_bound, sign_sgd_majority_vote
-from ...parts.codecs import Plain, Signs
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
 from ..statistics import binomial_interval, geometric_mean
@@ -38,7 +38,7 @@ WORKERS, BATCH, STEP_SIZE, BETA = 9, 32, 3e-3, 0.9
 
 
 def _end(problem: Sharded, solver: Any, seed: int, rounds: int = 300) -> Any:
-    return minimize(problem, network(seed), solver, steps=rounds, key=seed, every=rounds, stop=None)
+    return loop.run(problem, network(seed), solver, steps=rounds, key=seed, every=rounds, stop=None)
 
 
 def _vote(attack: Attack) -> Round:
@@ -363,7 +363,7 @@ def _targets(scale: Scale, seeds: int) -> Built:
 
 def _median_end(track: Track, steps: int, solver: Round) -> Measured:
     problem = Sharded(_squares, np.array([1.0, 2.0, 10.0])[:, None, None])
-    run = minimize(problem, np.zeros(1), solver, steps=steps, stop=None, every=steps)
+    run = loop.run(problem, np.zeros(1), solver, steps=steps, stop=None, every=steps)
     return {"end": float(run.x[0]), "last step": 0.5 / steps}
 
 

@@ -9,14 +9,14 @@ from typing import Any
 import numpy as np
 import optax
 
-from ...core.loop import minimize
+from ...core import loop
 from ...core.solver import Solver
 from ...distributed.aggregators import Mean
+from ...distributed.codecs import TopK
 from ...distributed.round import Round
 from ...distributed.rules import Gradient, Step
 from ...distributed.sharded import Sharded
 from ...distributed.topk_sparsified import dense_shadow, topk_sparsified
-from ...parts.codecs import TopK
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
 from .digits import digits, network
@@ -47,7 +47,7 @@ def _digits(scale: Scale, seeds: int) -> Built:
 
 def _runs(problems: Mapping[int, Sharded], seeds: int, method: Callable[[int], Round], k: int, p: int) -> Any:
     """Final losses and smallest gradient norms, one for each seed, and the first seed's loss along the way."""
-    runs = [minimize(problems[p], network(s), method(k), steps=STEPS, key=s, every=1) for s in range(seeds)]
+    runs = [loop.run(problems[p], network(s), method(k), steps=STEPS, key=s, every=1) for s in range(seeds)]
     return {
         "loss": [float(run.value) for run in runs],
         "gradient": [float(np.min(run.history["gradient_norm"])) for run in runs],
@@ -122,7 +122,7 @@ def _watch(steps: int, p: int, k: int) -> dict[str, Any]:
     names = ("xi", "left_out", "lemma_ratio", "identity_error", "gap")
     solver = topk_sparsified(_step_size, k)
     shadow: Solver = dense_shadow(solver)
-    run = minimize(digits(p, BATCH), network(0), shadow, steps=steps, key=0, every=1, record=names)
+    run = loop.run(digits(p, BATCH), network(0), shadow, steps=steps, key=0, every=1, record=names)
     return {name: np.asarray(run.history[name][1:]) for name in names}
 
 

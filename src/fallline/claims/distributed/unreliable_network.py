@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ...core.loop import minimize
+from ...core import loop
 from ...distributed.replicas import arrivals, lossy_mean
 from ...distributed.sharded import Sharded, shard
 from ...distributed.unreliable_network import mixing_constants, unreliable_network
@@ -36,7 +36,7 @@ def _splits(scale: Scale, seeds: int) -> Built:
     def runs(dealt: str, average: str) -> dict[str, list[float]]:
         problem, found = Sharded(loss, shards[dealt], 16), np.zeros((3, len(RATES)))
         for (k, rate), seed in itertools.product(enumerate(RATES), range(seeds)):
-            run = minimize(
+            run = loop.run(
                 problem, network(seed), unreliable_network(0.5, rate, average=average), steps=400, key=seed, every=400
             )
             found[:, k] += np.array([run.value, accuracy(run.state.models, test), run.state.disagreement]) / seeds

@@ -12,7 +12,7 @@ import numpy as np
 from jaxtyping import Array
 from scipy.spatial.distance import cdist
 
-from ...core.loop import minimize
+from ...core import loop
 from ...federated.clients import Clients
 from ...federated.fed_adversarial import fed_adversarial
 from ...federated.local import fed_avg
@@ -32,7 +32,7 @@ def _digits(scale: Scale, seeds: int) -> Built:
     @functools.cache
     def robustness(radius: float) -> list[Any]:
         method = fed_adversarial(0.1, radius, attack_step_size=0.03, box=(0, 1)) if radius else fed_avg(0.1)
-        runs = [minimize(problem, network(seed, 128), method, steps=rounds, key=seed) for seed in range(seeds)]
+        runs = [loop.run(problem, network(seed, 128), method, steps=rounds, key=seed) for seed in range(seeds)]
         return [[float(_attacked(run.x, *testing(), size)) for size in RADII] for run in runs]
 
     return {"robustness": robustness}, [Check("largest pixel", float(testing()[0].max()), "<=", 1)]
@@ -145,7 +145,7 @@ def _least_losses(track: Track, data: Any, attacks: bool) -> Measured:
     method, found = method if attacks else fed_avg(_falling, local_steps=4), {}
     for gap, (points, labels) in track(data.items(), "gaps"):
         problem = _Attacked(points, labels)
-        run = minimize(problem, START, method, steps=1500, key=0, progress=False)
+        run = loop.run(problem, START, method, steps=1500, key=0, progress=False)
         found[f"pairs {gap} apart"] = np.minimum.accumulate(run.history["value"])[::EVERY].tolist()
     return found
 

@@ -8,11 +8,11 @@ from typing import Any
 import numpy as np
 import optax
 
+from ...core.tracing.layer_inputs import layers_of
 from ...federated.clients import dirichlet_split
 from ...federated.fed_loge import fed_loge, sparse_classifier
 from ...federated.local import fed_avg
 from ...federated.train import train
-from ...parts.layer_inputs import layers_of
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import COLORS, curves
 from .handwriting import accuracy, losses, network, testing, training

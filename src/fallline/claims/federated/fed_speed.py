@@ -9,7 +9,7 @@ import numpy as np
 import optax
 from scipy.stats import ortho_group
 
-from ...core.loop import minimize
+from ...core import loop
 from ...federated.clients import Clients
 from ...federated.fed_speed import fed_speed
 from ...federated.local import fed_avg
@@ -44,7 +44,7 @@ def _distances(track: Track, hessians: Any, optima: Any, server: str) -> Measure
     speed = functools.partial(fed_speed, STEP, proximal_step=3, radius=0, local_steps=STEPS, server=server)
     methods = {"FedSpeed": speed(), "FedSpeed, half of the clients": speed(sampled=5), "FedAvg": fed_avg(STEP)}
     points = {
-        name: np.array([minimize(problem, np.zeros(SIZE), method, steps=n, every=100, key=0).x for n in ROUNDS])
+        name: np.array([loop.run(problem, np.zeros(SIZE), method, steps=n, every=100, key=0).x for n in ROUNDS])
         for name, method in track(methods.items(), "methods")
     }
     biased = balance(np.eye(SIZE) - np.linalg.matrix_power(np.eye(SIZE) - STEP * hessians, STEPS))

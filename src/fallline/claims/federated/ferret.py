@@ -11,9 +11,9 @@ import numpy as np
 
 from ...core import trees
 from ...federated.clients import dirichlet_split
+from ...federated.directions import budgets, decode, encode, relative_error
 from ...federated.ferret import ferret
 from ...federated.local import fed_avg
-from ...parts.directions import budgets, decode, encode, relative_error
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
 from ..network import split

@@ -9,7 +9,7 @@ from typing import Any
 import jax.numpy as jnp
 import numpy as np
 
-from ...core.loop import minimize
+from ...core import loop
 from ...federated.clients import Clients
 from ...federated.fed_zo import fed_zo
 from ...federated.fzoos import fzoos
@@ -36,7 +36,7 @@ def _quadratics(scale: Scale, seeds: int) -> Built:
     @functools.cache
     def runs(factory: Any, **options: Any) -> Measured:
         how = dict[str, Any](steps=10, record=("value", "calls.local_value"), progress=False)
-        found = [minimize(problem, x, factory(0.01, **options), key=s, **how).history for s, x in enumerate(starts)]
+        found = [loop.run(problem, x, factory(0.01, **options), key=s, **how).history for s, x in enumerate(starts)]
         return {
             "queries": found[0]["calls.local_value"].tolist(),
             "gaps": [(h["value"] - LEAST).tolist() for h in found],

@@ -11,7 +11,7 @@ import numpy as np
 import optax
 from jaxtyping import Array
 
-from ...core.loop import minimize
+from ...core import loop
 from ...data.classes import mnist
 from ...federated.clients import Clients, dirichlet_split
 from ...parts.dense import DenseNetwork, dense_network
@@ -73,5 +73,5 @@ def accuracies(
 ) -> list[float]:
     """The accuracy on the test digits at the start and after each round."""
     problem = _Tested(clients, batch_size, testing() if test is None else test)
-    run = minimize(problem, start, method, steps=rounds, every=1, key=seed, progress=False)
+    run = loop.run(problem, start, method, steps=rounds, every=1, key=seed, progress=False)
     return [round(float(share), 4) for share in run.history["accuracy"]]

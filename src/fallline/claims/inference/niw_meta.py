@@ -13,8 +13,7 @@ import numpy as np
 import optax
 from jax.tree_util import Partial
 
-from ...core import trees
-from ...core.loop import minimize
+from ...core import loop, trees
 from ...core.optimizer import optimizer
 from ...inference.expected_loss import ExpectedLoss, Traced
 from ...inference.local_posterior import langevin
@@ -119,7 +118,7 @@ def maml(seed: int, steps: int) -> Any:
     """The weights that MAML learns with five inner steps."""
     start, adam = network(seed), optimizer(optax.adam, learning_rate=1e-3)
     problem = ExpectedLoss(Partial(_maml_error), jax.random.key(seed), start)
-    return minimize(problem, start, adam, steps=steps, key=seed, every=50, progress=False).x
+    return loop.run(problem, start, adam, steps=steps, key=seed, every=50, progress=False).x
 
 
 def _predictions(priors: list[LearntPrior], key: Any, tasks: int) -> Any:

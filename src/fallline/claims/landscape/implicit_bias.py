@@ -16,7 +16,7 @@ import optax
 from jaxtyping import Array, Float, PyTree
 from scipy.optimize import linprog
 
-from ...core.loop import minimize
+from ...core import loop
 from ...core.optimizer import optimizer
 from ...core.problem import FiniteSum, Objective
 from ...descent.last_iterate import prox_mirror
@@ -82,7 +82,7 @@ def _limits(track: Track, X: Any, y: Any, maps: Any, steps: int, descent: Any) -
         largest = float(len(X) / np.linalg.norm(X, 2) ** 2 / steepest)
         for label, (share, batch) in RUNS.items():
             solver = optimizer(descent, schedule=share * largest, mirror=mirror)
-            run = minimize(
+            run = loop.run(
                 FiniteSum(squares, (X, y), batch), mirror.inverse(START), solver, steps=steps, stop=None, key=0
             )
             row[label] = float(np.linalg.norm(run.x - predicted.x) / np.linalg.norm(predicted.x))
@@ -143,7 +143,7 @@ def _margins(track: Track, X: Any, labels: Any, best: Mapping[str, Any], steps: 
     for norm in track(best, "norms"):
         rate = (lambda t: 1 / jnp.sqrt(t + 1.0)) if normalized else 0.01
         solver = optimizer(steepest_descent(rate, norm, normalized))
-        run = minimize(problem, jnp.zeros(X.shape[1]), solver, steps=steps, stop=None)
+        run = loop.run(problem, jnp.zeros(X.shape[1]), solver, steps=steps, stop=None)
         measured[norm] = {other: found.share(run.x) for other, found in best.items()}
     return measured
 
@@ -246,7 +246,7 @@ def _traces(track: Track, matrices: Any, eigenvalues: Any, y: Any, least: float,
     problem = Objective(sensed, (jnp.asarray(matrices), jnp.asarray(y)))
     rows = []
     for alpha in track(starts, "sizes of the start"):
-        run = minimize(problem, alpha * jnp.eye(20), optimizer(optax.sgd, learning_rate=0.01), steps=60_000, stop=None)
+        run = loop.run(problem, alpha * jnp.eye(20), optimizer(optax.sgd, learning_rate=0.01), steps=60_000, stop=None)
         predicted = float(np.sum(implicit_bias(eigenvalues, y, PositiveEntropy(), alpha**2).x))
         rows.append([alpha, float(np.sum(np.square(run.x))), predicted])
     return {"least nuclear norm": least, "start, trace, predicted trace": rows}

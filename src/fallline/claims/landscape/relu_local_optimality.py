@@ -12,10 +12,10 @@ import optax
 from jax.flatten_util import ravel_pytree
 from jaxtyping import Array
 
-from ...front.certify import certify
-from ...front.minimize import minimize
+from ...certification.certify import certify
 from ...landscape.polish import polish
 from ...landscape.relu_local_optimality import relu_local_optimality
+from ...solvers.minimize import minimize
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
 

@@ -12,7 +12,7 @@ import optax
 from jaxtyping import Array, Float
 
 from ...networks.neuron_birth_death import birth_death
-from ...parts.units import Outgoing, unit_potentials
+from ...networks.units import Outgoing, unit_potentials
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
 

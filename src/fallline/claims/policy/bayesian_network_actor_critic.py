@@ -14,8 +14,8 @@ from jaxtyping import Array
 
 from ...core.optimizer import optimizer
 from ...core.sweep import sweep
-from ...parts.gumbel_sinkhorn import straight_through
 from ...policy.bayesian_network_actor_critic import bayesian_network_actor_critic, team_ppo
+from ...policy.gumbel_sinkhorn import straight_through
 from ...policy.tasks import coordination_game
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves

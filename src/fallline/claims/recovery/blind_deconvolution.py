@@ -10,8 +10,8 @@ import numpy as np
 from jaxtyping import Float
 
 from ...data.packaged import photograph
-from ...recovery.bilinear import Pair, pair_distance
-from ...recovery.blind_deconvolution import blind_deconvolution
+from ...recovery.deconvolution.bilinear import Pair, pair_distance
+from ...recovery.deconvolution.blind_deconvolution import blind_deconvolution
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import COLORS, curves
 

@@ -15,7 +15,7 @@ from jaxtyping import Float, Int
 from scipy.sparse.linalg import eigsh
 
 from ...problems.digits import SIDE, digits
-from ...recovery.joint_alignment import joint_alignment
+from ...recovery.synchronization.joint_alignment import joint_alignment
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
 

@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 from jaxtyping import Float
 
-from ...recovery.learned_proximal_networks import LearnedProximal, learned_proximal_networks
+from ...recovery.learned.learned_proximal_networks import LearnedProximal, learned_proximal_networks
+from ...recovery.learned.plug_and_play import plug_and_play
 from ...recovery.operators import Dense
-from ...recovery.plug_and_play import plug_and_play
 from ..claim import Built, Check, Claim, Measured, Scale, Track
 from ..drawing import curves
 

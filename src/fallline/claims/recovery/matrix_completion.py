@@ -18,7 +18,7 @@ from jaxtyping import Array, Float
 
 from ...core.optimizer import optimizer
 from ...data.packaged import indian_pines
-from ...recovery.matrix_completion import completion_problem, matrix_completion
+from ...recovery.low_rank.matrix_completion import completion_problem, matrix_completion
 from ...recovery.structures import Factors, product_distance
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves

@@ -15,9 +15,9 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array
 
-from ...core.loop import minimize
+from ...core import loop
 from ...core.solver import Solver
-from ...recovery.matrix_sensing import METHODS, small_random
+from ...recovery.low_rank.matrix_sensing import METHODS, small_random
 from ...recovery.operators import Operator, gaussian_measurements, structured_sensing
 from ...recovery.problem import Recovery
 from ...recovery.starts import spectral
@@ -70,7 +70,7 @@ def _runs(
         watched = Watched(solver, truth, target)
         starts = small_random(problem, begin), spectral(problem, begin)
         x0 = jax.tree.map(lambda small, large: jnp.where(at_random, small, large), *starts)
-        end = minimize(problem, x0, watched, steps=steps, stop=None, record=("error",))
+        end = loop.run(problem, x0, watched, steps=steps, stop=None, record=("error",))
         return end.history["error"], end.steps
 
     return jax.lax.map(run, jnp.arange(matrices.seeds))

@@ -11,8 +11,8 @@ import numpy as np
 from jaxtyping import Float
 
 from ...problems.digits import SIDE, digits
-from ...recovery.gram import Gram
-from ...recovery.neumann_networks import Restorer, Unrolled, neumann_networks
+from ...recovery.learned.gram import Gram
+from ...recovery.learned.neumann_networks import Restorer, Unrolled, neumann_networks
 from ...recovery.operators import Dense
 from ..claim import Built, Check, Claim, Measured, Scale, Track
 

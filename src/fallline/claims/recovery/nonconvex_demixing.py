@@ -7,9 +7,9 @@ from typing import Any
 
 import numpy as np
 
-from ...recovery.bilinear import Pair, pair_distance
-from ...recovery.blind_deconvolution import blind_deconvolution
-from ...recovery.nonconvex_demixing import nonconvex_demixing
+from ...recovery.deconvolution.bilinear import Pair, pair_distance
+from ...recovery.deconvolution.blind_deconvolution import blind_deconvolution
+from ...recovery.deconvolution.nonconvex_demixing import nonconvex_demixing
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import COLORS, curves
 from ..statistics import exponent

@@ -19,12 +19,12 @@ import numpy as np
 import optax
 from jaxtyping import Array, Float
 
-from ...core.loop import minimize
+from ...core import loop
 from ...core.optimizer import optimizer
 from ...core.solver import Solver
-from ...recovery.entries import Entries
+from ...recovery.low_rank.overparam_matrix_sensing import orthogonalized, overparam_matrix_sensing
 from ...recovery.operators import Dense, Operator, gaussian_measurements
-from ...recovery.overparam_matrix_sensing import orthogonalized, overparam_matrix_sensing
+from ...recovery.operators.entries import Entries
 from ...recovery.problem import Recovery
 from ...recovery.starts import random
 from ...recovery.structures import PSD, Factors, TwoFactors, product_distance
@@ -72,7 +72,7 @@ def _errors(sensing: Sensing, k: int, psd: bool, alpha: Any, solver: Solver, see
         problem = Recovery(op, y, PSD(k) if psd else TwoFactors(k, balance=0.0))
         x0 = random(alpha, ratio=RATIO)(problem, begin)
         watched = Watched(solver, u if psd else Factors(u, u), FLOOR)
-        end = minimize(problem, x0, watched, steps=sensing.steps, stop=None, record=("error",))
+        end = loop.run(problem, x0, watched, steps=sensing.steps, stop=None, record=("error",))
         return end.history["error"], end.x, end.state.inner
 
     return jax.lax.map(run, jnp.arange(seeds))

@@ -14,13 +14,13 @@ import numpy as np
 import optax
 from jaxtyping import Array, Float
 
-from ...core.loop import minimize
+from ...core import loop
 from ...core.optimizer import optimizer
 from ...core.stopping import gradient_norm
 from ...data.packaged import photograph
 from ...recovery.losses import TruncatedPoisson
 from ...recovery.operators import CodedDiffraction, Dense, coded_diffraction
-from ...recovery.phase_retrieval import METHODS
+from ...recovery.phase.phase_retrieval import METHODS
 from ...recovery.problem import Recovery
 from ...recovery.starts import start
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
@@ -74,7 +74,7 @@ def _runs(name: str, n: int, rows: int) -> Any:
             problem = Recovery(op, op.mv(signal) ** 2, loss=row.loss(True))
             x0 = start(first)(problem, key)
             size: Any = problem.radius
-            solution = minimize(problem, x0, solver, steps=steps, stop=gradient_norm(1e-7 * size))
+            solution = loop.run(problem, x0, solver, steps=steps, stop=gradient_norm(1e-7 * size))
             return problem.distance(x0, signal), problem.distance(solution.x, signal)
 
         return jax.lax.map(once, keys)
@@ -165,7 +165,7 @@ def _recovered(op: CodedDiffraction, image: Array, key: Array) -> dict[str, Any]
     x, untruncated = (start(name, real=False, steps=50)(problem, key) for name in ("truncated", "spectral"))
     errors = [float(problem.distance(x, image))]
     for _ in range(10):
-        x = minimize(problem, x, optimizer(optax.sgd, learning_rate=0.2), steps=10, stop=None).x
+        x = loop.run(problem, x, optimizer(optax.sgd, learning_rate=0.2), steps=10, stop=None).x
         errors.append(float(problem.distance(x, image)))
     return {"errors": errors, "untruncated start": float(problem.distance(untruncated, image))}
 

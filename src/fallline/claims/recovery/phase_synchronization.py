@@ -15,7 +15,7 @@ import numpy as np
 from jaxtyping import Complex
 from scipy.sparse.linalg import eigsh
 
-from ...recovery.phase_synchronization import phase_synchronization
+from ...recovery.synchronization.phase_synchronization import phase_synchronization
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
 from ..statistics import interval, standard_error

@@ -13,11 +13,11 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array
 
-from ...core.loop import minimize
+from ...core import loop
 from ...recovery.losses import Intensity
 from ...recovery.operators import gaussian_measurements
+from ...recovery.phase.random_init_phase_retrieval import random_init_phase_retrieval, state_evolution
 from ...recovery.problem import Recovery
-from ...recovery.random_init_phase_retrieval import random_init_phase_retrieval, state_evolution
 from ...recovery.starts import random
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import COLORS, curves
@@ -42,7 +42,7 @@ def _path(n: int, ratio: float, seed: int, steps: int) -> tuple[np.ndarray, np.n
     """α_t and β_t, the parts of the iterate along the signal and across it."""
     problem, signal, x0 = _trial(n, ratio, seed)
     solver = random_init_phase_retrieval(STEP_SIZE, signal)
-    run = minimize(problem, x0, solver, steps=steps, stop=None, record=("signal", "perpendicular"))
+    run = loop.run(problem, x0, solver, steps=steps, stop=None, record=("signal", "perpendicular"))
     return np.asarray(run.history["signal"]), np.asarray(run.history["perpendicular"])
 
 

@@ -14,10 +14,10 @@ import jax
 import numpy as np
 from jaxtyping import Bool, Float
 
-from ...core.loop import minimize
+from ...core import loop
 from ...data.packaged import indian_pines
+from ...recovery.low_rank.robust_pca import ObservedMatrix, RobustPCA, robust_pca_start, trimmed_gradient
 from ...recovery.problem import Recovery
-from ...recovery.robust_pca import ObservedMatrix, RobustPCA, robust_pca_start, trimmed_gradient
 from ...recovery.starts import spectral
 from ...recovery.structures import TwoFactors
 from ..claim import Built, Check, Claim, Measured, Scale, Track
@@ -77,7 +77,7 @@ def _recoveries(track: Track, matrices: Sequence[tuple[Any, Any, float]], begin:
     measured: dict[str, Any] = {}
     for low_rank, y, alpha in track(matrices, "matrices"):
         problem, x0 = begin(y, RANK, alpha)
-        run = minimize(problem, x0, trimmed_gradient(tolerance=1e-10), steps=300)
+        run = loop.run(problem, x0, trimmed_gradient(tolerance=1e-10), steps=300)
         row = measured.setdefault(f"{alpha:g}", {"error": [], "steps": [], "gradient": []})
         row["error"].append(_error(problem.structure.lift(run.x), low_rank))
         row["steps"].append(run.steps)
@@ -137,7 +137,7 @@ def _pca(y: Float[np.ndarray, "pixels bands"]) -> Float[np.ndarray, "pixels band
 
 def _robust(y: Float[np.ndarray, "pixels bands"]) -> Float[np.ndarray, "pixels bands"]:
     problem, x0 = _trimmed(y, 3, SALT_SHARE)
-    return np.asarray(problem.structure.lift(minimize(problem, x0, trimmed_gradient(), steps=400).x))
+    return np.asarray(problem.structure.lift(loop.run(problem, x0, trimmed_gradient(), steps=400).x))
 
 
 def _denoised(track: Track, clean: Any, salted: Any, low_rank: Callable[[Any], Any]) -> Measured:

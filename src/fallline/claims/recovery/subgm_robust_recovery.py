@@ -12,15 +12,15 @@ import numpy as np
 import optax
 from jaxtyping import Array
 
-from ...core.loop import minimize
+from ...core import loop
 from ...core.optimizer import optimizer
 from ...core.solver import Solver
 from ...recovery.losses import Absolute, Loss, Squared
+from ...recovery.low_rank.subgm_robust_recovery import sign_rip, subgradient
 from ...recovery.operators import Dense, Operator, structured_sensing
 from ...recovery.problem import Recovery
 from ...recovery.starts import signs
 from ...recovery.structures import PSD
-from ...recovery.subgm_robust_recovery import sign_rip, subgradient
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
 
@@ -54,7 +54,7 @@ def _run(op: Operator, y: Array, rank: int, loss: Loss, solver: Solver, alpha: A
     """Relative error and mean absolute misfit at the end, from a small start."""
     problem = Recovery(op, y, PSD(rank), loss)
     x0 = alpha * signs(problem, jax.random.key(0))
-    x = minimize(problem, x0, solver, steps=1500, stop=None, record=()).x
+    x = loop.run(problem, x0, solver, steps=1500, stop=None, record=()).x
     found = x @ x.T
     return jnp.linalg.norm(found - truth) / jnp.linalg.norm(truth), jnp.mean(jnp.abs(op.mv(found) - y))
 

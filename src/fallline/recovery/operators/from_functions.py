@@ -17,7 +17,7 @@ from ...core import trees
 from ...core.errors import InputError, check_positive, in_one_line
 from ...core.host_calls import call_host
 from ...core.host_functions import Form
-from ...core.program import Identity
+from ...core.tracing.program import Identity
 from .arguments import signal_shape
 from .operator import Operator, check_adjoint
 

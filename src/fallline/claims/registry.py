@@ -1,0 +1,139 @@
+"""The catalog of published methods: title, module, entry points and paper of each."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import importlib
+import inspect
+import re
+import tomllib
+import unicodedata
+from collections.abc import Callable
+from importlib import resources
+from importlib.resources.abc import Traversable
+from typing import Any
+
+from ..core.errors import check_choice
+
+__all__ = ["KINDS", "Entry", "Source", "catalog", "entry"]
+
+KINDS = ("transformation", "solver", "round", "driver", "probe", "construction", "certificate")
+
+
+@dataclasses.dataclass(frozen=True)
+class Source:
+    """The paper of a method."""
+
+    authors: tuple[str, ...]
+    title: str
+    venue: str
+    year: int
+    arxiv: str | None = None
+
+    def __str__(self) -> str:
+        *others, last = self.authors
+        authors = f"{', '.join(others)} and {last}" if others else last
+        arxiv = f", arXiv {self.arxiv}" if self.arxiv else ""
+        return f"{authors}, {self.title}, {self.venue} {self.year}{arxiv}"
+
+    @property
+    def key(self) -> str:
+        """The BibTeX key: family name of the first author, year, first long word of the title."""
+        words = [_ascii(word).lower() for word in re.findall(r"\w+", self.title)]
+        family = re.sub(r"\W", "", _ascii(self.authors[0]).split()[-1].lower())
+        return f"{family}{self.year}{next((w for w in words if len(w) > 3), words[0])}"
+
+    def bibtex(self) -> str:
+        """The BibTeX entry."""
+        fields = {
+            "author": " and ".join(self.authors),
+            "title": f"{{{self.title}}}",
+            "booktitle": self.venue,
+            "year": str(self.year),
+        }
+        if self.arxiv:
+            fields.update(eprint=self.arxiv, archiveprefix="arXiv")
+        lines = ",\n".join(f"  {name:13} = {{{value}}}" for name, value in fields.items())
+        return f"@inproceedings{{{self.key},\n{lines}\n}}"
+
+
+def _ascii(text: str) -> str:
+    return unicodedata.normalize("NFKD", text).encode("ascii", "ignore").decode()
+
+
+@dataclasses.dataclass(frozen=True)
+class Entry:
+    """The content of `catalog/NAME.toml`. The file's name, such as `power-k-means`, is the id of the method.
+
+    `have` says what a user has who needs the method, after the words "I have" and without names from the paper.
+    `kinds` has the kind of each function that users call; they begin with the first one. The docstring of
+    the module says what the method does and guarantees, and where it departs from its paper. `family` is the folder of
+    the module, where its subpackage has folders.
+    """
+
+    id: str
+    title: str
+    have: str
+    room: str
+    needs: tuple[str, ...]
+    kinds: dict[str, str]
+    source: Source
+    family: str | None = None
+
+    @property
+    def snake(self) -> str:
+        """The name in Python: of the module, of its claim and of its test."""
+        return self.id.replace("-", "_")
+
+    @property
+    def function(self) -> str:
+        """The name of the function that users begin with: mostly that of the module."""
+        return next(iter(self.kinds))
+
+    @property
+    def kind(self) -> str:
+        """The kind of this function."""
+        return self.kinds[self.function]
+
+    @property
+    def module(self) -> str:
+        """The module of the method."""
+        return ".".join(filter(None, ("fallline", self.room, self.family, self.snake)))
+
+    @property
+    def claim(self) -> str:
+        """The module of its claims."""
+        return f"fallline.claims.{self.room}.{self.snake}"
+
+    def description(self) -> str:
+        """The docstring of the module."""
+        return inspect.getdoc(importlib.import_module(self.module)) or ""
+
+    def load(self, name: str | None = None) -> Callable[..., Any]:
+        """One of the method's functions, by default the first one."""
+        return getattr(importlib.import_module(f"fallline.{self.room}"), name or self.function)
+
+
+def _entry(file: Traversable) -> Entry:
+    row = tomllib.loads(file.read_text(encoding="utf-8"))
+    needs, paper = tuple(row.pop("needs")), row.pop("source")
+    source = Source(authors=tuple(paper.pop("authors")), **paper)
+    return Entry(id=file.name.removesuffix(".toml"), needs=needs, source=source, **row)
+
+
+@functools.cache
+def catalog() -> dict[str, Entry]:
+    """All methods by id, in alphabetical order."""
+    files = resources.files("fallline").joinpath("catalog").iterdir()
+    return {entry.id: entry for entry in sorted(map(_entry, files), key=lambda entry: entry.id)}
+
+
+def entry(name: str) -> Entry:
+    """The catalog entry of a method, by its name with hyphens or underscores.
+
+    **Raises:** `InputError` naming the nearest method where there is none.
+    """
+    name = name.replace("_", "-")
+    check_choice("method", name, catalog())
+    return catalog()[name]

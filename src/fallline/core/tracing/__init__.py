@@ -1,0 +1,1 @@
+"""Everything that depends on the inside of a jaxpr. No other subpackage reads equations or their parameters."""

@@ -1,0 +1,1 @@
+"""Why the training of a network stalls: `diagnose` and `Monitor`."""

@@ -1,0 +1,127 @@
+"""The ends of a large matrix's spectrum, from products that are computed one at a time.
+
+Lanczos' method without reorthogonalization holds three vectors, whatever the number of eigenvalues. Rounding errors
+then bring converged eigenvalues back as copies. A copy can be told from a true neighbour, since it has hardly a part in
+the first vector.
+
+Source: J. K. Cullum and R. A. Willoughby, *Lanczos Algorithms for Large Symmetric Eigenvalue Computations*, 1985,
+section 4.5, where the same is tested in another way.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jaxtyping import Array, Float
+
+from ..parts.linalg import Lanczos, follow_lanczos, start_lanczos
+
+__all__ = ["Extremes", "extreme_eigenvalues"]
+
+_MOST_BASIS = 2**28  # up to so many bytes, all Lanczos vectors are stored
+_INTERVAL = 3  # steps between two looks at the eigenvalues
+_EQUAL = 100  # rounding errors up to which two eigenvalues are one
+_FAINT = 1e-3  # the part of a copy in the first vector, relative to what is usual, is below this at first
+_WEAK = 0.03  # and later still below this part of its original's
+_follow = functools.partial(jax.jit, donate_argnames="image")(follow_lanczos)
+
+
+class Extremes(NamedTuple):
+    """The largest eigenvalues, in descending order, and the smallest ones, in ascending order, with bounds of their
+    errors; `vectors` has a unit vector for the first of each, and `products` the number of products.
+    """
+
+    largest: np.ndarray
+    largest_errors: np.ndarray
+    smallest: np.ndarray
+    smallest_errors: np.ndarray
+    vectors: tuple[Float[Array, " n"], Float[Array, " n"]] | None
+    products: int
+
+
+def extreme_eigenvalues(
+    product: Callable[[Array], Array],
+    start: Float[Array, " n"],
+    *,
+    largest: int = 1,
+    smallest: int = 0,
+    tolerance: float = 0.01,
+    most: int = 200,
+    vectors: bool = False,
+) -> Extremes:
+    """So many of the `largest` eigenvalues (algebraically), each to `tolerance` times its value, and of the `smallest`,
+    to `tolerance` times the one of largest magnitude.
+
+    **Arguments:** `product` — v ↦ Hv for one vector of shape `(n,)`, not traced; `start` — any vector that is not 0;
+    `most` — the largest number of products; `vectors` — whether to compute the two extreme vectors, which takes as many
+    products again where the basis does not fit into 256 MB.
+    """
+    start = start / jnp.linalg.norm(start)
+    most = min(most, start.size)
+    run, basis = start_lanczos(start, most), []
+    held = vectors and most * start.size * start.dtype.itemsize <= _MOST_BASIS
+    while True:
+        if held:
+            basis.append(run.current)
+        run = _follow(run, product(run.current))
+        steps = int(run.steps)
+        ended = steps == most or not bool(run.alive)
+        if ended or steps % _INTERVAL == 0:
+            values, errors, weights = _distinct(run)
+            top, bottom, size = slice(len(values) - largest, None), slice(0, smallest), np.max(np.abs(values))
+            close = all(errors[top] <= tolerance * np.abs(values[top])) and all(errors[bottom] <= tolerance * size)
+            if ended or (close and len(values) >= largest + smallest):
+                break
+    found = None
+    if vectors:
+        ends = np.stack([weights[:, -1], weights[:, 0]]).astype(start.dtype)
+        combined = _combine(basis, ends) if held else _again(product, start, ends)
+        found = tuple(v / jnp.linalg.norm(v) for v in combined)
+    down = slice(None, None, -1)
+    return Extremes(values[down][:largest], errors[down][:largest], values[:smallest], errors[:smallest], found, steps)
+
+
+def _distinct(run: Lanczos) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Eigenvalues without copies, in ascending order, bounds of their errors, and their vectors in the basis."""
+    import scipy.linalg  # here, because the import takes a quarter of a second
+
+    k = int(run.steps)
+    diagonal, off = (np.asarray(a, np.float64)[:k] for a in (run.diagonal, run.offdiagonal))
+    values, weights = scipy.linalg.eigh_tridiagonal(diagonal, off[: k - 1])
+    residuals, eps = np.abs(off[k - 1] * weights[-1]), float(jnp.finfo(run.diagonal.dtype).eps)
+    size, shares = np.max(np.abs(values)), np.abs(weights[0]) * np.sqrt(run.current.size)
+    kept: list[int] = []
+    for i in map(int, np.flatnonzero(shares >= min(_FAINT, np.max(shares)))):
+        before = kept[-1] if kept else i
+        gap, pair = values[i] - values[before], [before, i]
+        # A copy that is still forming is as far away as it is inexact.
+        forming = gap <= np.max(residuals[pair]) and np.min(shares[pair]) < _WEAK * np.max(shares[pair])
+        if i == before or not (gap <= _EQUAL * eps * size or forming):
+            kept.append(i)
+        elif residuals[i] < residuals[before]:
+            kept[-1] = i
+    values, residuals, weights = values[kept], residuals[kept], weights[:, kept]
+    gaps = np.min(np.abs(values[:, None] - values) + np.diag(np.full(len(values), np.inf)), axis=1, initial=np.inf)
+    # Temple's bound: the square of the residual over the distance to the next eigenvalue.
+    return values, np.minimum(residuals, residuals**2 / np.maximum(gaps - residuals, eps * size)), weights
+
+
+@jax.jit
+def _combine(basis: list[Array], weights: Float[Array, "2 k"]) -> tuple[Array, ...]:
+    return tuple(
+        sum((w * q for w, q in zip(row, basis, strict=True)), start=jnp.zeros_like(basis[0])) for row in weights
+    )
+
+
+def _again(product: Callable[[Array], Array], start: Array, weights: np.ndarray) -> list[Array]:
+    """The same combinations, by running the recurrence a second time."""
+    run, sums = start_lanczos(start, weights.shape[1]), [jnp.zeros_like(start)] * 2
+    for column in weights.T:
+        sums = [total + w * run.current for total, w in zip(sums, column, strict=True)]
+        run = _follow(run, product(run.current))
+    return sums

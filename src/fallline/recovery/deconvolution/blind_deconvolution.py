@@ -1,0 +1,101 @@
+"""Blind deconvolution: a signal and the filter that blurred it, both unknown, from coded measurements.
+
+Finds h and x from
+
+    y = h ∗ (C x)
+
+∗ the circular convolution, h a filter of K taps, and C known: masks in front of the signal, one for each exposure, or
+a matrix with more rows than columns. With r = h ∗ (C x) − y, F the unitary Fourier transform, a hat for the plain one
+and g the mean eigenvalue of C*C, gradient descent (Wirtinger flow) on ½ ‖r‖² is
+
+    start:  h = √σ u,  x = √σ v̄,  from the leading singular triple (σ, u, v) of E = 𝒜*(y)/g, which is h xᵀ on average
+    loop:   h ← h − (η/(g ‖x‖²)) ∇_h,   ∇_h = the first K entries of F*(conj(F C x) ⊙ r̂)
+            x ← x − (η/(g ‖h‖²)) ∇_x,   ∇_x = C* F*(conj(ĥ) ⊙ F r),        both at the old point
+
+𝒜 maps h xᵀ to y. E is never formed: its products are the two gradients at r = −y.
+
+| paper                      | here                                                          |
+|----------------------------|---------------------------------------------------------------|
+| h, x, η                    | `filter`, `signal`, `step_size`                               |
+| yⱼ, aⱼ, bⱼ                 | F `data`, the rows of F `codes`, of the first K columns of F  |
+| μ² = m maxⱼ ‖bⱼᴴh‖² / ‖h‖² | `incoherence`                                                 |
+
+Source: C. Ma, K. Wang, Y. Chi and Y. Chen, *Implicit Regularization in Nonconvex Statistical Estimation* (2018, arXiv
+1711.10467), Algorithm 3; Y. Chi, Y. M. Lu and Y. Chen, *Nonconvex Optimization Meets Low-Rank Matrix Factorization:
+An Overview* (2019). `incoherence`: X. Li, S. Ling, T. Strohmer and K. Wei, *Rapid, Robust, and Reliable Blind
+Deconvolution via Nonconvex Optimization* (2016). `loss="absolute"`: V. Charisopoulos, D. Davis, M. Díaz and D.
+Drusvyatskiy, *Composite Optimization for Robust Blind Deconvolution* (2019), the subgradient method. Masks: S.
+Bahmani and J. Romberg, *Lifting for Blind Deconvolution in Random Mask Imaging* (2015).
+
+Guarantee: for Gaussian codes and m ≳ μ² max(K, N) log⁹ m the error falls like (1 − η/16)ᵗ with a constant η, and the
+iterates stay incoherent without a regularizer. The constants and the power of the logarithm are not verified.
+
+Departures: the paper measures in the frequency domain and writes xᴴ a, so that its x is the conjugate of ours. A step
+that would raise the misfit is undone and η halved, to grow back by 5 % a step: with few data the fixed η = 0.5
+diverges. The steps of the subgradient method have the lengths η 0.98ᵗ, relative to the pair. The regularizer's d is
+the largest size that the norm of the data allows, and the start is not projected.
+
+Use it where codes can be chosen: 12 masks of random signs determine a photograph and its blur, and 4 of them do in
+twice as many steps. One photograph without masks has fewer data than unknowns. A blur with nearly all energy in one
+frequency, such as a wide box, is not found, which `incoherence` shows. Masks that block light do not have the mean 0
+that the start needs: subtract the mean over the exposures from masks and photographs. The convolution wraps around at
+the edges; keep them dark.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import equinox as eqx
+import numpy as np
+from jaxtyping import Array
+
+from ...core import trees
+from ...core.errors import InputError
+from ...core.inputs import as_floats
+from .bilinear import Pair, check_taps, is_sequence
+from .nonconvex_demixing import Deconvolved, nonconvex_demixing
+
+__all__ = ["blind_deconvolution"]
+
+
+def blind_deconvolution(
+    codes: Any,
+    data: Any,
+    blur: int | tuple[int, ...],
+    *,
+    loss: str = "squared",
+    incoherence: float | None = None,
+    init: str | Pair = "spectral",
+    step_size: float = 0.5,
+    noise: float = 0.1,
+    steps: int = 2000,
+    key: Array | int = 0,
+) -> Deconvolved:
+    """Find a photograph, or any signal, together with the blur that all its exposures share.
+
+    **Arguments:**
+    - `codes`: masks of shape (L, *signal) for L exposures; or a matrix of shape (m, n) that spreads a signal of n
+      coordinates over m samples.
+    - `data`: what was measured, `blur ∗ (mask · signal)` for each mask, of the masks' shape; with a matrix (m,).
+    - `blur`: the shape of the blur, such as (15, 15); a number for the same size along each axis.
+    - `loss`: `"squared"`, or `"absolute"` where some data are grossly wrong.
+    - `incoherence`: a bound on μ² of the blur, which turns on the regularizer.
+    - `init`, `step_size`, `noise`, `steps`, `key`: as for `nonconvex_demixing`.
+
+    **Returns:** a `Deconvolved` with `signal` and `filter`; `print` it to read how well they explain the data.
+
+    **Raises:** `InputError` where an argument cannot be used. Warns where there are fewer data than unknowns.
+    """
+    codes = as_floats("codes", codes, "masks of shape (L, *signal), or a matrix of shape (m, n)", complex=True)
+    data = as_floats("data", data, "an array of numbers", complex=True)
+    axes = len(blur) if is_sequence(blur) else 1
+    if np.ndim(codes) == np.ndim(data) == axes:
+        codes, data = codes[None], data[None]  # a single exposure
+    if np.ndim(codes) < 2:
+        raise InputError("codes", trees.describe(codes), "masks of shape (L, *signal), or a matrix of shape (m, n)")
+    taps = check_taps("blur", blur, np.shape(codes)[1:] if np.ndim(data) > 1 else np.shape(codes)[:1])
+    options: dict[str, Any] = {"loss": loss, "incoherence": incoherence, "init": init, "step_size": step_size}
+    found = nonconvex_demixing(codes[None], data, taps, noise=noise, steps=steps, key=key, **options)
+    alone = (found.signal[0], found.filter[0], found.incoherence[0])
+    return eqx.tree_at(lambda f: (f.signal, f.filter, f.incoherence), found, alone)

@@ -1,0 +1,216 @@
+"""Blind demixing: several signals, each through an unknown filter of its own, from their sum.
+
+Finds hᵢ and xᵢ, i = 1 … s, from
+
+    y = Σᵢ hᵢ ∗ (Cᵢ xᵢ)
+
+where each source has its own known code Cᵢ. The start and the steps are those of `blind_deconvolution`, with all
+sources moved at once by one residual, r = Σᵢ hᵢ ∗ (Cᵢ xᵢ) − y:
+
+    start:  h_i, x_i from the leading singular triple of Cᵢ's part of the adjoint of y; or at random
+    loop:   h_i ← h_i − (η/(gᵢ ‖x_i‖²)) ∇_{h_i},   x_i ← x_i − (η/(gᵢ ‖h_i‖²)) ∇_{x_i}
+
+| paper          | here                                              |
+|----------------|---------------------------------------------------|
+| s, K, N        | the lengths of `codes`, of a filter, of a signal  |
+| h_i, x_i, η    | `filter[i]`, `signal[i]`, `step_size`             |
+
+Source: J. Dong and Y. Shi, *Nonconvex Demixing From Bilinear Measurements*, IEEE Transactions on Signal Processing 66
+(2018, arXiv 1809.06796), Algorithm 1; `init="random"`: the same, *Blind Demixing via Wirtinger Flow with Random
+Initialization*, AISTATS 2019.
+
+Guarantee: for Gaussian codes and m ≳ s² μ² κ² max(K, N) log⁸ m, κ the ratio of the largest to the smallest source,
+the error falls like (1 − η/(16κ))ᵗ, down to a multiple of the noise. The powers of the logarithm are not verified.
+
+Departures: those of `blind_deconvolution`. So the step size of theory, of the order 1/s, is not needed: η begins at
+0.5 and is smaller only after a step that failed.
+
+Use it for short packets that several devices send at once, without pilots that measure their channels: each source is
+found up to one complex factor, which a single known symbol settles. Codes must differ; their order is that of the
+answers.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import equinox as eqx
+import jax
+import jax.core
+import jax.numpy as jnp
+import numpy as np
+from jaxtyping import Array
+
+from ...core import trees
+from ...core.errors import InputError, check_choice, check_positive, is_traced, warn
+from ...core.inputs import as_floats
+from ...core.setup import check_key
+from ...core.status import Ending, Status
+from ..losses import modulus, times
+from ..recover import Recovered, run
+from .bilinear import Convolutions, Pair, as_pair, by_source, sizes
+from .pair_descent import PairDescent, PairFit, PairSubgradient
+
+__all__ = ["Deconvolved", "nonconvex_demixing"]
+
+_STARTS = ("spectral", "random")
+_COHERENT = 0.8  # of the largest incoherence there can be: from here on `print` warns
+_CLIPPED = 3  # for a start with outliers, data are cut at so many times their median
+_ROUNDING = 1e-5  # of the largest: where it is less than this, as in a scene with wide dark edges,
+_DARK = 1e-3  # at this part of the largest
+
+
+class Deconvolved(eqx.Module):
+    """Signals and filters, and how well they explain the data.
+
+    **Fields:**
+    - `signal`, `filter`: the answer; of several sources, with a leading axis. Only their product is determined. The
+      filter has the sum 1, as a blur that keeps the light; where its sum is less than its norm, that is 1 instead.
+    - `misfit`: ‖prediction − data‖ / ‖data‖, without outliers for `loss="absolute"`.
+    - `incoherence`: μ² of each filter, the energy of its strongest frequency over the average: from 1 to the number of
+      taps. Near that number the data say little about the other frequencies, and the method fails.
+    - `data`, `unknowns`: how many numbers were given, and how many were asked for.
+    - `run`: the `Solution`, with status and history; its `x` is `Pair(filter, signal)`, always with a leading axis.
+      It is never "converged" where the data are fewer than the unknowns.
+    """
+
+    signal: Array
+    filter: Array
+    misfit: Any
+    incoherence: Any
+    run: Recovered
+    data: int = eqx.field(static=True)
+    unknowns: int = eqx.field(static=True)
+
+    def __str__(self) -> str:
+        if isinstance(self.misfit, jax.core.Tracer) or np.ndim(self.misfit):
+            return repr(self)
+        taps, mu = self.run.x.filter[0].size, np.atleast_1d(self.incoherence)
+        lines = [
+            f"relative misfit {float(self.misfit):.2g}: {self.run.status}",
+            f"{self.data} data for {self.unknowns} unknowns",
+            f"incoherence {', '.join(f'{m:.3g}' for m in mu)} (1: all frequencies alike, {taps}: a single one)",
+        ]
+        if _is_undetermined(self.data, self.unknowns, taps):
+            lines[1] += ": many other answers explain them as well"
+        if taps > 4 and np.max(mu) > _COHERENT * taps:
+            lines[2] += ": the data say little about the others"
+        return "\n".join(lines)
+
+
+def nonconvex_demixing(
+    codes: Any,
+    data: Any,
+    taps: int | tuple[int, ...],
+    *,
+    loss: str = "squared",
+    incoherence: float | None = None,
+    init: str | Pair = "spectral",
+    step_size: float = 0.5,
+    noise: float = 0.1,
+    steps: int = 2000,
+    key: Array | int = 0,
+) -> Deconvolved:
+    """Separate signals that came through unknown filters and were added.
+
+    **Arguments:**
+    - `codes`: for each source a matrix that spreads its signal over the data, shape (s, m, n); or its masks for L
+      exposures, (s, L, *signal).
+    - `data`: the sum that was measured, of shape (m,), or (L, *signal) with masks.
+    - `taps`: the length of a filter; with masks its shape.
+    - `loss`: `"squared"`, or `"absolute"` where some data are grossly wrong.
+    - `incoherence`: a bound on μ² of the filters, which turns on the regularizer.
+    - `init`: `"spectral"`, `"random"` or a `Pair(filter, signal)` of arrays with a leading axis of sources.
+    - `step_size`: η, which does not depend on the units of the data; the largest one, since it is halved where it
+      fails. For `"absolute"` it is the length of the first step, relative to the pairs.
+    - `noise`: the largest relative misfit with which a run counts as converged.
+    - `steps`: the most steps; `key`: for the random start.
+
+    **Returns:** a `Deconvolved`, whose `signal` and `filter` have a leading axis of sources.
+
+    **Raises:** `InputError` where an argument cannot be used, such as equal codes for two sources. Warns where there
+    are fewer data than unknowns.
+    """
+    check_choice("loss", loss, ("squared", "absolute"))
+    check_positive("step_size", step_size)
+    if incoherence is not None:
+        check_positive("incoherence", incoherence)
+    expected = "numbers of shape (sources, m, n), or (sources, exposures, *signal)"
+    codes, data = as_floats("codes", codes, expected, complex=True), as_floats("data", data, "numbers", complex=True)
+    codes, data = (a.astype(jnp.promote_types(a.dtype, jnp.float32)) for a in (codes, data))  # for the transforms
+    shape = np.shape(codes)[1:]
+    masked = np.shape(data) == shape
+    if len(shape) < 2:
+        raise InputError("codes", trees.describe(codes), expected)
+    if not masked and (len(shape) > 2 or np.shape(data) != shape[:1]):
+        raise InputError("data", trees.describe(data), f"shape {shape} for masks, or {shape[:1]} for matrices")
+    if not is_traced(data) and not np.any(np.asarray(data)):
+        raise InputError("data", "all zeros", "data of a signal other than 0")
+    op = Convolutions(codes, taps, masked=masked, is_real=not (jnp.iscomplexobj(codes) or jnp.iscomplexobj(data)))
+    unknowns = len(codes) * (math.prod(op.taps) + math.prod(op.signal) - 1)
+    if undetermined := _is_undetermined(data.size, unknowns, math.prod(op.taps)):
+        warn(f"data: {data.size} numbers for {unknowns} unknowns, so that many answers explain them; measure more")
+
+    robust, y = loss == "absolute", jnp.asarray(data if masked else data[None])
+    problem, x0, unit = _prepared(op, y, incoherence, _checked_start(op, init), check_key(key, "the start"), robust)
+    solver = PairSubgradient(step_size) if robust else PairDescent(step_size)
+    fit: Any = problem  # `run` asks a problem for its misfit alone
+    found = run(fit, x0, solver, noise=noise, stop="auto", steps=steps)
+    x, mu = _finished(op, found.x, unit)
+    status = found.status
+    if undetermined:
+        code = jnp.where(status.converged, int(Ending.UNCERTIFIED), status.code)
+        cause = f"{data.size} data for {unknowns} unknowns, which many answers explain"
+        status = Status(code, status.step, status.test, status.tests, status.solver, cause)
+    found = eqx.tree_at(lambda solution: (solution.x, solution.status), found, (x, status))
+    return Deconvolved(x.signal, x.filter, found.misfit, mu, found, data.size, unknowns)
+
+
+def _is_undetermined(data: int, unknowns: int, taps: int) -> bool:
+    """Whether several answers explain the data; of a product of unknowns as many data leave several, too."""
+    return data < unknowns or (data == unknowns and taps > 1)
+
+
+def _checked_start(op: Convolutions, init: Any) -> str | Pair:
+    if isinstance(init, str):
+        check_choice("init", init, _STARTS)
+        return init
+    start = as_pair("init", init, ((len(op.gain), *op.taps), (len(op.gain), *op.signal)))
+    if not is_traced(start) and not all(np.any(np.asarray(a), axis=tuple(range(1, a.ndim))).all() for a in start):
+        raise InputError("init", "zeros for a source", "a start that can move: filters and signals other than 0")
+    return start
+
+
+@eqx.filter_jit
+def _prepared(
+    op: Convolutions, y: Array, incoherence: Any, init: str | Pair, key: Array, robust: bool
+) -> tuple[PairFit, Pair, Array]:
+    """The problem for data of norm 1, the start, and the norm of the data."""
+    largest = jnp.max(modulus(y))  # prevents overflow in float32 for data in extreme units
+    y = y / largest
+    trusted = y
+    if robust:
+        size = modulus(y)
+        most = _CLIPPED * jnp.median(size)
+        most = jnp.where(most > _ROUNDING, most, _DARK)
+        trusted = times(jnp.where(size > most, most / jnp.where(size > 0, size, 1), 1), y)
+    norm = jnp.linalg.norm(trusted.reshape(-1))
+    problem = PairFit(op, op.spectrum(y / norm), incoherence, robust)
+    if isinstance(init, Pair):
+        return problem, Pair(init.filter, init.signal / (norm * largest)), norm * largest
+    if init == "spectral":
+        return problem, op.spectral(trusted / norm), norm * largest
+    like = jax.eval_shape(op.spectral, trusted)
+    drawn = trees.normal_like(key, like)
+    size = (len(op.gain) * op.gain) ** -0.25  # so that the sources together have about the norm of the data
+    return problem, jax.tree.map(lambda a: by_source(size / sizes(a), a), drawn), norm * largest
+
+
+@eqx.filter_jit
+def _finished(op: Convolutions, x: Pair, unit: Array) -> tuple[Pair, Array]:
+    """The pairs in the units of the data, scaled as `Deconvolved` says, and μ²."""
+    total, norm = jnp.sum(x.filter.reshape(len(x.filter), -1), axis=1), sizes(x.filter)
+    size = modulus(total)
+    factor = jnp.where(size > 0, total / jnp.where(size > 0, size, 1), 1) * jnp.maximum(size, norm)
+    return Pair(by_source(1 / factor, x.filter), by_source(factor * unit, x.signal)), op.incoherence(x.filter)

@@ -1,0 +1,92 @@
+"""XᵀX for an operator X: the products and linear systems of which unrolled networks are made."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import equinox as eqx
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jaxtyping import Array, Float
+
+from ...core.errors import InputError
+from ...parts.linalg import conjugate_gradient, leading_eigenvector
+from ..operators import Operator
+from .wiener import as_real
+
+__all__ = ["BATCH", "Gram", "measured"]
+
+Signal = Float[Array, "..."]
+BATCH = 256  # so many signals are computed at once
+_EXACT = 1024  # signals of up to so many coordinates have the eigenvectors of XᵀX
+_CG_STEPS = 10
+
+
+class Gram(eqx.Module):
+    """XᵀX / ‖X‖² for real signals of the operator X."""
+
+    squared_norm: Any
+    values: Any
+    vectors: Any
+    op: Any
+
+    def __init__(self, op: Operator):
+        self.op = self.values = self.vectors = None
+        dtype = jax.dtypes.canonicalize_dtype(float)
+        if op.size <= _EXACT:
+            columns = as_real(measured(op, np.eye(op.size, dtype=dtype).reshape(op.size, *op.shape)))
+            rank = min(columns.shape)  # all others are 0
+            values, vectors = (a[..., -rank:] for a in np.linalg.eigh(columns @ columns.T))
+            largest = float(values[-1])
+            shares = np.maximum(values / max(largest, np.finfo(np.float64).tiny), 0)
+            self.values, self.vectors = shares.astype(dtype), vectors.astype(dtype)
+        else:
+            self.op, self.squared_norm = op, np.ones((), dtype)
+            start = np.random.default_rng(0).standard_normal(op.size).astype(dtype)
+            largest = float(_norm(self, start / np.linalg.norm(start)))
+        if not 0 < largest < np.inf:
+            raise InputError("op", f"one with ‖X‖² = {largest:g}", "an operator that measures something")
+        self.squared_norm = np.asarray(largest, dtype)
+
+    def pull(self, op: Operator, y: Array) -> Signal:
+        """Xᵀy / ‖X‖²."""
+        return jnp.real(op.adjoint(y)) / self.squared_norm
+
+    def __call__(self, v: Signal) -> Signal:
+        if self.op is None:
+            return self._scaled(v, self.values)
+        # To JAX the solution of a symmetric system, so that the derivative needs none of the operator's.
+        return jax.lax.custom_linear_solve(lambda v: v, v, lambda _, v: self.product(v), symmetric=True)
+
+    def solve(self, v: Signal, shift: Any) -> Signal:
+        """(XᵀX / ‖X‖² + shift I)⁻¹ v."""
+        if self.op is None:
+            if len(self.values) == v.size:
+                return self._scaled(v, 1 / (self.values + shift))
+            return (v - self._scaled(v, self.values / (self.values + shift))) / shift
+
+        def by_steps(product: Callable[[Signal], Signal], right: Signal) -> Signal:
+            return conjugate_gradient(product, jnp.zeros_like(right), right, 1e-6, _CG_STEPS)[0]
+
+        return jax.lax.custom_linear_solve(lambda u: self(u) + shift * u, v, by_steps, symmetric=True)
+
+    def product(self, v: Signal) -> Signal:
+        """As a call, but without a derivative where the operator has none."""
+        return self.pull(self.op, self.op.mv(v)).astype(v.dtype)
+
+    def _scaled(self, v: Signal, factors: Any) -> Signal:
+        return (self.vectors @ (factors * (v.ravel() @ self.vectors))).reshape(v.shape)
+
+
+@eqx.filter_jit
+def measured(op: Operator, signals: Any) -> Array:
+    """Xβ for each of many signals."""
+    return jax.lax.map(op.mv, signals, batch_size=BATCH)
+
+
+@eqx.filter_jit
+def _norm(gram: Gram, start: Any) -> Array:
+    """‖X‖², by 30 Lanczos steps."""
+    return leading_eigenvector(lambda v: gram.product(v.reshape(gram.op.shape)).ravel(), start, 30)[0]

@@ -1,0 +1,289 @@
+"""Neumann networks: learn to reconstruct signals from linear measurements, with a truncated series as the network.
+
+The measurements are y = Xβ + ε with a known X, and there are examples of signals β. For a linear R
+
+    (XᵀX + R)⁻¹ Xᵀy = Σ_j (I − ηXᵀX − ηR)ʲ ηXᵀy
+
+A Neumann network stops after B blocks, has a network R in the place of ηR, the same in each block, and learns it and η:
+
+    b₀ = ηXᵀy,      b_j = b_{j−1} − ηXᵀX b_{j−1} − R(b_{j−1}),      β̂ = b₀ + b₁ + … + b_B
+
+The preconditioned form has T = (XᵀX + λI)⁻¹, and learns λ:
+
+    b₀ = T Xᵀy,     b_j = λT b_{j−1} − R(b_{j−1}),                  β̂ = b₀ + b₁ + … + b_B
+
+Two other methods of the same parts return the last term, from the same b₀:
+
+    gradient descent:   b_j = b_{j−1} − ηXᵀ(X b_{j−1} − y) − R(b_{j−1})
+    MoDL:               b_j = T(Xᵀy + λ(b_{j−1} − R(b_{j−1})))
+
+| paper      | here                                                                    |
+|------------|-------------------------------------------------------------------------|
+| X          | `op`                                                                    |
+| β, y       | `signals`, `y`                                                          |
+| R          | `network`                                                               |
+| B          | `blocks`                                                                |
+| η, λ       | `Unrolled.rate`, in units of 1/‖X‖² and of ‖X‖²                         |
+
+Source: D. Gilton, G. Ongie and R. Willett, *Neumann Networks for Linear Inverse Problems in Imaging*, IEEE Transactions
+on Computational Imaging 6 (2020), arXiv 1901.03707; H. K. Aggarwal, M. P. Mani and M. Jacob, *MoDL: Model-Based Deep
+Learning Architecture for Inverse Problems* (2019).
+
+Guarantee: if XXᵀ = I and the signals lie in a union of subspaces, there is a piecewise linear R with which the output
+is within (1 − η)^{B+1} ‖Xβ‖ of the best. With a linear R the series and gradient descent are equal.
+
+Departures: η begins at 1/‖X‖² and λ at 0.1 ‖X‖². The loss is the mean squared error, the step size of Adam falls to 0
+along a cosine, and the weights decay: without that the network learned the examples by heart. The noise is that of the
+given measurements, not drawn anew. Up to 1,024 coordinates T is exact; beyond, it is ten steps of conjugate gradients.
+
+Use it where there are some hundred example signals or more, and X is known. On handwritten digits it is some 3 dB
+better than the Wiener filter, and as good as unrolled gradient descent, not better. Photographs need a convolutional
+`network` and an accelerator: on blurred pieces of 16 × 16 pixels the default one was no better than the Wiener filter.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+from typing import Any, ClassVar
+
+import equinox as eqx
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jaxtyping import Array, Float, PyTree
+
+from ...core import loop, trees
+from ...core.calls import Calls
+from ...core.errors import InputError, check_choice, check_count, check_positive, in_one_line, warn
+from ...core.inputs import as_floats
+from ...core.optimizer import optimizer
+from ...core.problem import EmpiricalRisk, Problem
+from ...core.setup import check_key
+from ...core.solution import Solution
+from ...core.status import Ending
+from ...parts.nets import Perceptron
+from ..operators import Operator, as_operator
+from .gram import BATCH, Gram, measured
+from .wiener import Wiener, as_real
+
+__all__ = ["Restorer", "Unrolled", "neumann_networks"]
+
+Signal = Float[Array, "..."]
+_WIDTH = 128  # of the two hidden layers of the default network
+_DECAY = 0.5  # of the network's weights a step, in units of the step size
+_RATES = {"neumann": 1.0, "gradient descent": 1.0, "preconditioned": 0.1, "modl": 0.1}  # η or λ at the start
+_BATCH = 32  # examples of a step
+_LOUD = 0.5  # noise above this share of the measurements is worth a warning
+
+
+class Unrolled(eqx.Module):
+    """A form of the method as a function of `Gram` and Xᵀy / ‖X‖². What is trained: `network` and `log_rate`."""
+
+    network: Callable[[Signal], Signal]
+    log_rate: Any
+    form: str = eqx.field(static=True, default="neumann")
+    blocks: int = eqx.field(static=True, default=6)
+
+    @property
+    def rate(self) -> Array:
+        """η or λ."""
+        return jnp.exp(self.log_rate)
+
+    def __call__(self, gram: Gram, pulled: Signal) -> Signal:
+        rate, r = self.rate.astype(pulled.dtype), self.network
+        if self.form in ("neumann", "gradient descent"):
+            first, smooth = rate * pulled, lambda b: b - rate * gram(b)
+        else:
+            first, smooth = gram.solve(pulled, rate), lambda b: rate * gram.solve(b, rate)
+        following = {
+            "neumann": lambda b: smooth(b) - r(b),
+            "preconditioned": lambda b: smooth(b) - r(b),
+            "gradient descent": lambda b: first + smooth(b) - r(b),
+            "modl": lambda b: first + smooth(b - r(b)),
+        }[self.form]
+        block = jax.checkpoint(lambda b: following(b).astype(b.dtype))  # the derivative keeps one signal a block
+
+        def add(carry: tuple[Signal, Signal], _: None) -> tuple[tuple[Signal, Signal], None]:
+            b = block(carry[0])
+            return (b, carry[1] + b), None
+
+        last, total = jax.lax.scan(add, (first, first), length=self.blocks)[0]
+        return total if self.form in ("neumann", "preconditioned") else last
+
+
+class RestorationLoss(EmpiricalRisk):
+    """The mean squared error of an `Unrolled` over pairs of Xᵀy / ‖X‖² and a signal."""
+
+    measures: ClassVar[tuple[str, ...]] = ("value",)
+    measuring: ClassVar[Calls] = Calls(minibatch=1)
+
+    gram: Any = None
+    rebuild: Any = None
+
+    def __init__(self, gram: Gram, pairs: tuple[Any, Any], batch_size: int):
+        super().__init__(pairs, batch_size, lower_bound=0.0)
+        self.gram, self.rebuild = gram, None
+
+    def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Problem:
+        return eqx.tree_at(lambda p: p.rebuild, self, rebuild, is_leaf=lambda leaf: leaf is None)
+
+    def measure(self, x: PyTree) -> dict[str, Float[Array, ""]]:
+        return {"value": jnp.mean(self.losses(x, jax.tree.map(lambda a: a[:BATCH], self.data)))}
+
+    def losses(self, x: PyTree, batch: Any) -> Float[Array, " n"]:
+        model = self.rebuild(x)
+        off = jax.vmap(lambda pulled: model(self.gram, pulled))(batch[0]) - batch[1]
+        return jnp.mean(off.reshape(len(off), -1) ** 2, axis=1)
+
+
+def _adam(learning_rate: Any, steps: int, weight_decay: Any) -> optax.GradientTransformation:
+    """Adam with a step size that falls to 0 along a cosine; the weights of the network decay, η and λ do not."""
+
+    def rate(count: Any) -> Any:
+        return learning_rate * (1 + jnp.cos(jnp.pi * jnp.minimum(count / steps, 1))) / 2
+
+    def decaying(x: Any) -> Any:
+        return eqx.tree_at(lambda x: x.log_rate, jax.tree.map(lambda _: True, x), False)
+
+    return optax.adamw(rate, weight_decay=weight_decay, mask=decaying)
+
+
+@dataclasses.dataclass(frozen=True, repr=False, eq=False)
+class Restorer:
+    """What `neumann_networks` returns. Call it with new measurements, of one signal or of many, for the signals.
+
+    **Fields:**
+    - `held_out`: the numbers of the examples that training did not see; `error`: ‖β̂ − β‖ / ‖β‖ over these;
+      `wiener_error`: that of the Wiener filter, whose answer is `wiener(y)`.
+    - `noise`: ‖y − Xβ‖ / ‖y‖ over the examples; `scale`: the root mean square of the signals.
+    - `training`: the `Solution`; its `x` is the trained `Unrolled`.
+    """
+
+    op: Operator
+    gram: Gram
+    scale: float
+    training: Solution
+    wiener: Wiener
+    noise: float
+    held_out: np.ndarray
+    error: float
+    wiener_error: float
+
+    def __call__(self, y: Any) -> Signal:
+        many, is_single = self.wiener.stacked(y)
+        found = self.scale * _applied(self.training.x, self.gram, _pulled(self.gram, self.op, many) / self.scale)
+        return found[0] if is_single else found
+
+    def __str__(self) -> str:
+        lines = [
+            f"error {self.error:.2%} on {len(self.held_out)} signals held out; Wiener filter {self.wiener_error:.2%}",
+            f"noise {self.noise:.2g} of the measurements",
+        ]
+        if self.error >= self.wiener_error:
+            lines.insert(1, "the Wiener filter is better: use `wiener`, or train with more signals or steps")
+        if self.training.status.ending is Ending.DIVERGED:
+            lines.insert(0, f"the training {self.training.status}; a smaller `learning_rate` may help")
+        return "\n".join(lines)
+
+    def __repr__(self) -> str:
+        return f"<Restorer: {'; '.join(str(self).splitlines())}>"
+
+
+@eqx.filter_jit
+def _pulled(gram: Gram, op: Operator, y: Array) -> Array:
+    return jax.lax.map(lambda y: gram.pull(op, y), y, batch_size=BATCH)
+
+
+@eqx.filter_jit
+def _applied(model: Unrolled, gram: Gram, pulled: Array) -> Array:
+    return jax.lax.map(lambda v: model(gram, v), pulled, batch_size=BATCH)
+
+
+def neumann_networks(
+    op: Any,
+    y: Any,
+    signals: Any,
+    network: Callable[[Signal], Signal] | None = None,
+    *,
+    form: str = "neumann",
+    blocks: int = 6,
+    steps: int = 2000,
+    learning_rate: float = 3e-3,
+    key: Array | int = 0,
+) -> Restorer:
+    """Learn from examples to reconstruct signals from linear measurements (Gilton, Ongie and Willett 2020).
+
+    **Arguments:**
+    - `op`: X, a matrix of shape (m, n), or an `Operator`, such as `FromFunctions`.
+    - `y`, `signals`: the measurements of each example, of shape (examples, *out_shape), and the real signals, of shape
+      (examples, *shape). A fifth of them, drawn at random, is held out to test the answer.
+    - `network`: R, any Equinox module or function from a signal to an array of its shape. It sees signals of root mean
+      square 1. By default a dense network with two hidden layers of 128, for small signals.
+    - `form`: `"neumann"`, `"preconditioned"`, `"gradient descent"` or `"modl"`; `blocks`: B.
+    - `steps`, `learning_rate`: of Adam, with 32 examples a step; `key`: for the network and the minibatches.
+
+    **Returns:** a function of new measurements that also says how good it is: `print` it.
+
+    **Raises:** `InputError` where an argument cannot be used.
+    """
+    check_choice("form", form, _RATES)
+    check_count("blocks", blocks, 0)
+    check_count("steps", steps, 0)
+    check_positive("learning_rate", learning_rate)
+    op = as_operator(op)
+    signals = _examples("signals", signals, op.shape)
+    y = _examples("y", y, op.out_shape, op.dtype)
+    if len(y) != len(signals) or len(y) < 2:
+        raise InputError("y", trees.describe(y), f"measurements of each of the {len(signals)} signals, at least 2")
+    order = np.random.default_rng(0).permutation(len(y))
+    test, train = np.split(order, [max(1, len(y) // 5)])
+    for name, examples in {"signals": signals, "y": y}.items():
+        if not np.any(examples[train]) or not np.any(examples[test]):
+            raise InputError(name, "only zeros", "examples that are not 0")
+    network_key, run_key = jax.random.split(check_key(key, "the training"))
+    network = Perceptron(network_key, op.size, _WIDTH) if network is None else network
+    _check_network(network, op.shape, signals.dtype)
+
+    clean = np.asarray(measured(op, signals))
+    off = as_real(y) - as_real(clean)
+    noise = float(np.linalg.norm(off) / max(np.linalg.norm(as_real(y)), np.finfo(np.float64).tiny))
+    if noise > _LOUD:
+        warn(f"y: the measurements differ from op(signals) by {noise:.2g} times their size; are units and order right?")
+    scale = float(np.sqrt(np.mean(np.square(signals[train], dtype=np.float64))))
+    gram = Gram(op)
+    pairs = _pulled(gram, op, jnp.asarray(y[train])) / scale, signals[train] / scale
+    problem = RestorationLoss(gram, pairs, min(_BATCH, len(train)))
+    start = Unrolled(network, np.log(_RATES[form], dtype=signals.dtype), form, int(blocks))
+    solver = optimizer(_adam, learning_rate=learning_rate, steps=max(int(steps), 1), weight_decay=_DECAY)
+    training = loop.run(problem, start, solver, steps=steps, stop=None, key=run_key)
+
+    wiener = Wiener(signals[train], clean[train], float(np.mean(off[train] ** 2)))
+    found = Restorer(op, gram, scale, training, wiener, noise, test, np.inf, np.inf)
+    errors = [float(np.linalg.norm(f(y[test]) - signals[test])) for f in (found, wiener)]
+    error, wiener_error = np.nan_to_num(errors, nan=np.inf) / float(np.linalg.norm(signals[test]))
+    return dataclasses.replace(found, error=float(error), wiener_error=float(wiener_error))
+
+
+def _examples(name: str, value: Any, shape: tuple[int, ...], dtype: Any = np.float32) -> np.ndarray:
+    """Examples as an array, which is complex if `dtype` is."""
+    is_complex = jnp.issubdtype(dtype, jnp.complexfloating)
+    expected = f"a{'n' if is_complex else ' real'} array of shape (examples, {', '.join(map(str, shape))})"
+    array = np.asarray(as_floats(name, value, expected, complex=is_complex))
+    if array.shape[1:] != tuple(shape):
+        raise InputError(name, trees.describe(value), expected)
+    return array.astype(np.result_type(array.dtype, np.complex64)) if is_complex else array
+
+
+def _check_network(network: Any, shape: tuple[int, ...], dtype: Any) -> None:
+    expected = f"a function from a signal to an array of its shape, {shape}"
+    if not callable(network):
+        raise InputError("network", type(network).__name__, expected)
+    try:
+        out = eqx.filter_eval_shape(network, jax.ShapeDtypeStruct(shape, dtype))
+    except Exception as error:
+        got = f"{type(network).__name__}, which fails with {in_one_line(error)}"
+        raise InputError("network", got, expected) from error
+    if getattr(out, "shape", None) != tuple(shape):
+        raise InputError("network", f"a function that returns {trees.describe(out)}", expected)

@@ -1,0 +1,66 @@
+"""The Wiener filter: the best affine reconstruction, from the mean and the covariance of example signals.
+
+For y = Xβ + ε with noise of variance σ², and signals of mean μ and covariance C,
+
+    β̂ = μ + C Xᵀ (X C Xᵀ + σ² I)⁻¹ (y − Xμ)
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import jax.numpy as jnp
+import numpy as np
+from jaxtyping import Float, Inexact
+
+from ...core import trees
+from ...core.errors import InputError
+from ...core.inputs import as_floats
+
+__all__ = ["Wiener"]
+
+_ROUNDING = 1e-6  # singular values below this share of the largest are rounding errors of the data
+
+
+class Wiener:
+    """The filter of n example signals β, of shape (n, *shape).
+
+    **Arguments:** `signals`; `clean`: Xβ for each, of shape (n, *out_shape), real or complex; `variance`: σ² of a real
+    number of the measurements.
+
+    With S the centered signals and F their measurements as rows, and F = U diag(s) Vᵀ, the filter is
+    SᵀU diag(s/(s² + nσ²)) Vᵀ: no matrix of pixels times pixels.
+    """
+
+    def __init__(self, signals: Any, clean: Any, variance: float):
+        self.shape, self.measured = np.shape(signals)[1:], clean[0]
+        rows, images = np.reshape(np.asarray(signals, np.float64), (len(signals), -1)), as_real(clean)
+        self.mean, self.center = rows.mean(axis=0), images.mean(axis=0)
+        left, sizes, self.right = np.linalg.svd(images - self.center, full_matrices=False)
+        least = max(len(rows) * variance, (_ROUNDING * sizes[0]) ** 2, np.finfo(np.float64).tiny)
+        self.left = (left * (sizes / (sizes**2 + least))).T @ (rows - self.mean)
+
+    def __call__(self, y: Any) -> Float[np.ndarray, ...]:
+        """The signal of its measurements, of shape out_shape, or the signals of many, (n, *out_shape).
+
+        **Raises:** `InputError` for arrays of another shape.
+        """
+        many, is_single = self.stacked(y)
+        found = (self.mean + (as_real(many) - self.center) @ self.right.T @ self.left).reshape(-1, *self.shape)
+        return found[0] if is_single else found
+
+    def stacked(self, y: Any) -> tuple[Inexact[Any, "n ..."], bool]:
+        """The measurements of one signal or of many as those of many, and whether they were of one."""
+        shape, is_complex = self.measured.shape, jnp.iscomplexobj(self.measured)
+        expected = f"{'' if is_complex else 'real '}measurements of shape {shape}, or (n, {', '.join(map(str, shape))})"
+        y = as_floats("y", y, expected, complex=is_complex)
+        if np.shape(y)[-len(shape) :] != shape or np.ndim(y) > len(shape) + 1:
+            raise InputError("y", trees.describe(y), expected)
+        y = y.astype(jnp.result_type(y.dtype, jnp.complex64)) if is_complex else y
+        return y.reshape(-1, *shape), np.ndim(y) == len(shape)
+
+
+def as_real(y: Any) -> Float[np.ndarray, "n m"]:
+    """Measurements as rows of real numbers: of complex ones the real parts, then the imaginary parts."""
+    rows: Any = np.reshape(np.asarray(y), (len(y), -1))
+    return np.hstack([rows.real, rows.imag] if np.iscomplexobj(rows) else [rows]).astype(np.float64)

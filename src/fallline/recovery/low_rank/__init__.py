@@ -1,0 +1,1 @@
+"""Low-rank matrices from measurements, missing entries or outliers."""

@@ -1,0 +1,331 @@
+"""Robust PCA by gradient descent and thresholding: find a low-rank matrix although some entries are grossly wrong.
+
+Solves Y = M + S for M = UVᵀ of rank r and S with at most an α-fraction of entries in each row and each column,
+by gradient descent on
+
+    f(U, V; S) = ½ ‖UVᵀ + S − Y‖² + ⅛ ‖UᵀU − VᵀV‖²
+
+where S is computed from the residual at each point: T_α keeps an entry that is among the ⌈α n₂⌉ largest of its row and
+among the ⌈α n₁⌉ largest of its column (ties included), and sets the others to 0.
+
+    start:  S₀ = T_α[Y],   LΣRᵀ ≈ Y − S₀ of rank r,   U = LΣ^{1/2},   V = RΣ^{1/2}
+    loop:   S = T_{γα}[Y − UVᵀ],   G = UVᵀ + S − Y,   D = UᵀU − VᵀV
+            U ← Π_U(U − η (G V + ½ U D)),   V ← Π_V(V − η (Gᵀ U − ½ V D))
+
+Π scales rows down to the norm √(2μr/n) ‖U₀‖. Where only some entries are seen, G is 0 on the others, and with a
+fraction p seen, T keeps the γpα-fraction and the first term of f is divided by p.
+
+| paper     | here                              |
+|-----------|-----------------------------------|
+| Y, Ω      | `y`, `observed`                   |
+| (U, V)    | `x`, `Factors`                    |
+| S         | the second of `RobustPCA.parts`   |
+| α, γ      | `alpha`, `gamma`                  |
+| η σ₁      | `step_size`                       |
+| μ         | `incoherence`                     |
+
+Source: X. Yi, D. Park, Y. Chen and C. Caramanis, *Fast Algorithms for Robust PCA via Gradient Descent*, NeurIPS 2016
+(arXiv 1605.07784), Algorithms 1 and 2; Y. Chi, Y. M. Lu and Y. Chen, *Nonconvex Optimization Meets Low-Rank Matrix
+Factorization: An Overview* (2019), Section VI.
+
+Guarantee: for M of condition number κ with μ-incoherent factors and α ≲ 1/(μ κ^{1/2} r^{3/2} + μκr) the error falls
+like (1 − c/κ)ᵗ, a step costs O(r n₁ n₂); with some entries seen, p ≳ μ²r² log n/n times a polynomial of κ. The
+theorem's wording is not verified.
+
+Departures: if ties would more than double the number of entries that T keeps in a row or column, they do not count as
+errors. The paper keeps all ties, which in a constant matrix is every entry. The projection is off unless an incoherence
+is given. σ₁ is computed from Y − S₀, since the outliers determine that of Y. The thresholds of rows and columns are
+found by bisection instead of sorting (`parts.selection`).
+
+Use it where few entries are wrong, at any place and by any amount. α must be at least the *largest* fraction of errors
+in any row or column, not the average one: a single row with more large errors spoils the start. If α is too large, true
+entries are ignored (with three times the fraction: 7 % error after 300 steps); if it is too small, errors remain. The
+number of steps grows with the condition number of M.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from typing import Any, ClassVar
+
+import equinox as eqx
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jaxtyping import Array, Bool, Float
+
+from ...core import trees
+from ...core.errors import InputError, check_positive, is_traced
+from ...core.inputs import as_floats
+from ...core.problem import Problem
+from ...core.setup import check_key
+from ...core.solver import GRADIENT, Solver, State, evaluate
+from ...core.stopping import StoppingRule
+from ...parts.linalg import leading_svd
+from ...parts.selection import threshold_of_largest
+from ..losses import Loss
+from ..operators import Operator, as_plain
+from ..problem import Recovery
+from ..recover import Recovered, begin, run
+from ..structures import Factors, TwoFactors
+
+__all__ = ["ObservedMatrix", "RobustPCA", "Trimmed", "robust_pca", "robust_pca_start", "trim", "trimmed_gradient"]
+
+_BALANCE = 1.0  # ⅛ ‖UᵀU − VᵀV‖²
+_TIES = 2  # if ties make T keep more than so many times its share of a row or column, they do not count as errors
+_ROUNDING = 1e-6  # so that ⌈0.1 · 300⌉ is 30 in spite of rounding errors
+
+
+@jax.jit
+def trim(a: Float[Array, "n1 n2"], fraction: Any) -> Bool[Array, "n1 n2"]:
+    """True where T keeps an entry of `a`."""
+    sizes, kept = jnp.abs(a), jnp.bool_(True)
+    for axis in (1, 0):
+        most = jnp.maximum(jnp.ceil(fraction * a.shape[axis] * (1 - _ROUNDING)), 1)
+        least = threshold_of_largest(a, most, axis=axis)
+        ties = jnp.sum(sizes >= least, axis=axis, keepdims=True) > _TIES * most
+        kept = kept & (sizes >= least) & ~(ties & (sizes == least))
+    return kept
+
+
+@functools.partial(jax.jit, static_argnames="rank")
+def trimmed_svd(y: Float[Array, "n1 n2"], fraction: Any, rank: int, key: Array) -> tuple[Array, Array, Array]:
+    """The leading singular vectors and values of Y − T[Y]: L, σ, R."""
+    clean = jnp.where(trim(y, fraction), 0, y)
+    return leading_svd(lambda right: clean @ right, lambda left: clean.T @ left, y.shape, rank, key, y.dtype)
+
+
+class Trimmed(Loss):
+    """½ Σ (u − y)² over the entries of a matrix that are not among the γα-fraction that T keeps as errors.
+
+    **Arguments:** `alpha`, `gamma` — see `RobustPCA`; `seen` — the fraction of entries that are observed.
+    """
+
+    phaseless: ClassVar[bool] = False
+    step_size: ClassVar[float | None] = 0.5
+
+    alpha: Any
+    gamma: Any
+    seen: Any
+
+    def __init__(self, alpha: float, gamma: float = 1.5, seen: Any = 1.0):
+        check_positive("alpha", alpha)
+        check_positive("gamma", gamma)
+        if not is_traced((alpha, gamma)):
+            if not alpha < 1:
+                raise InputError("alpha", alpha, "a number above 0 and below 1")
+            if not gamma > 1:
+                raise InputError("gamma", gamma, "a number above 1")
+            if not gamma * alpha <= 1:
+                raise InputError("gamma", gamma, f"at most 1 / alpha = {1 / alpha:g}")
+        self.alpha, self.gamma, self.seen = alpha, gamma, seen
+
+    def errors(self, off: Float[Array, "n1 n2"]) -> Bool[Array, "n1 n2"]:
+        """Which entries count as errors, from the residual."""
+        return trim(jax.lax.stop_gradient(off), self.gamma * self.alpha * self.seen)
+
+    def trusted(self, off: Array) -> Any:
+        return ~self.errors(off)
+
+    def value(self, u: Array, y: Array, relative: Array) -> Float[Array, ""]:
+        return self.value_and_dual(u, y, relative)[0]
+
+    def dual(self, u: Array, y: Array, relative: Array) -> Array:
+        return self.value_and_dual(u, y, relative)[1]
+
+    def value_and_dual(self, u: Array, y: Array, relative: Array) -> tuple[Float[Array, ""], Array]:
+        off = u - y
+        kept = jnp.where(self.errors(off), 0, off)
+        return jnp.sum(kept**2) / 2, kept
+
+    def unit(self, y: Array, count: Any) -> Any:
+        """σ₁ of Y − S₀."""
+        return trimmed_svd(y, self.alpha * self.seen, 1, jax.random.key(0))[1][0] / self.seen
+
+
+class ObservedMatrix(Operator):
+    """Keeps the entries of a matrix where `observed` is 1, and sets the others to 0; with None it keeps all."""
+
+    matrix: tuple[int, int] = eqx.field(static=True)
+    observed: Float[Array, "n1 n2"] | None
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        return self.matrix
+
+    @property
+    def out_shape(self) -> tuple[int, ...]:
+        return self.matrix
+
+    @property
+    def dtype(self) -> Any:
+        return jnp.float32 if self.observed is None else self.observed.dtype
+
+    def mv(self, x: Array) -> Array:
+        return x if self.observed is None else self.observed * x
+
+    def adjoint(self, v: Array) -> Array:
+        return self.mv(v)
+
+    def squared_row_norms(self) -> Float[Array, ...]:
+        return jnp.ones(()) if self.observed is None else self.observed
+
+
+class RobustPCA(Recovery):
+    """Find a low-rank matrix from data with gross errors, Y = UVᵀ + S. The point is `Factors(U, V)`.
+
+    This is a `Recovery` with the loss `Trimmed`, scaled by σ₁. Any gradient-based solver can be used.
+
+    **Arguments:**
+    - `y`: the matrix, of shape (n1, n2).
+    - `rank`: r, of the low-rank part.
+    - `alpha`: α, a bound on the fraction of errors in every row and every column.
+    - `gamma`: γ > 1 with γα ≤ 1: during the descent a fraction γα counts as errors.
+    - `observed`: booleans of the shape of `y`, True for known entries; by default all are known.
+
+    **Raises:** `InputError` for numbers out of range, and for data that are not a finite matrix.
+    """
+
+    structure: TwoFactors  # type: ignore[override]
+    loss: Trimmed  # type: ignore[override]
+
+    def __init__(self, y: Any, rank: int, alpha: float, *, gamma: float = 1.5, observed: Any = None):
+        y = as_floats("y", y, "a matrix of real numbers", ndim=2, finite=False)
+        seen, mask = 1.0, None
+        if observed is not None:
+            observed = observed if isinstance(observed, jax.Array) else as_plain("observed", observed)
+            if np.shape(observed) != np.shape(y) or observed.dtype != np.bool_:
+                raise InputError("observed", trees.describe(observed), f"booleans of the shape of y, {np.shape(y)}")
+            if not is_traced(observed) and not np.any(observed):
+                raise InputError("observed", "no entry", "at least one")
+            mask = jnp.asarray(observed).astype(y.dtype)
+            seen = jnp.mean(mask)
+            y = jnp.where(observed, y, 0)
+        op = ObservedMatrix((int(y.shape[0]), int(y.shape[1])), mask)
+        super().__init__(op, y, TwoFactors(rank, _BALANCE), Trimmed(alpha, gamma, seen))
+
+    def parts(self, x: Factors) -> tuple[Float[Array, "n1 n2"], Float[Array, "n1 n2"]]:
+        """The low-rank part UVᵀ, and the sparse part S = T_γα[Y − UVᵀ] on the known entries."""
+        low_rank = self.structure.lift(x)
+        off = self.y - self.op.mv(low_rank)
+        return low_rank, jnp.where(self.loss.errors(off), off, 0)
+
+
+def robust_pca_start(problem: RobustPCA, key: Array) -> Factors:
+    """The truncated SVD of (Y − T_α[Y]) / p, with the square roots of the singular values in each factor."""
+    if not isinstance(problem, RobustPCA):
+        raise InputError("problem", type(problem).__name__, "a RobustPCA problem")
+    loss, rank, key = problem.loss, problem.structure.rank, check_key(key, "the start")
+    left, values, right = trimmed_svd(jnp.asarray(problem.y), loss.alpha * loss.seen, rank, key)
+    roots = jnp.sqrt(values / loss.seen)
+    return Factors(left * roots, right * roots)
+
+
+class TrimmedGradientState(State):
+    """`bounds` are the largest norms that rows of U and of V may have."""
+
+    bounds: Factors
+
+
+class TrimmedGradient(Solver):
+    """See the module's docstring for the algorithm and the names."""
+
+    step_size: Any
+    incoherence: Any
+    tolerance: Any
+
+    def stopping(self) -> StoppingRule | None:
+        return None  # `done` tests the gradient relative to the size of the point
+
+    @property
+    def name(self) -> str:
+        return "trimmed_gradient"
+
+    def init(self, problem: Problem, x: Factors, *, key: Array | None) -> TrimmedGradientState:
+        bounds = Factors(*(row_bound(factor, self.incoherence) for factor in x))
+        return TrimmedGradientState(**self._fields_at(problem, clip_rows(x, bounds)), bounds=bounds, calls=GRADIENT)
+
+    def step(self, problem: Problem, state: TrimmedGradientState, *, key: Array | None) -> TrimmedGradientState:
+        x = jax.tree.map(lambda a, g: (a - self.step_size * g).astype(a.dtype), state.x, state.gradient)
+        here = self._fields_at(problem, clip_rows(x, state.bounds))
+        return TrimmedGradientState(**here, bounds=state.bounds, calls=state.calls + GRADIENT)
+
+    def _fields_at(self, problem: Problem, x: Factors) -> dict[str, Any]:
+        here = evaluate(problem, x)
+        tolerance = jnp.maximum(self.tolerance, 4 * jnp.finfo(trees.real_dtype(x)).eps)
+        return {**here, "done": here["gradient_norm"] <= tolerance * trees.norm(x)}
+
+
+def row_bound(factor: Float[Array, "n r"], incoherence: Any) -> Float[Array, ""]:
+    """√(2μr/n) ‖U₀‖, with the spectral norm."""
+    n, rank = factor.shape
+    wide = factor.astype(jnp.promote_types(factor.dtype, jnp.float32))
+    largest = jnp.linalg.eigvalsh(jnp.matmul(wide.T, wide, precision="highest"))[-1]
+    return jnp.sqrt(2 * incoherence * rank / n * largest)
+
+
+def clip_rows(x: Factors, bounds: Factors) -> Factors:
+    """Π: rows that are longer than their bound are scaled down to it."""
+
+    def clip(a: Array, bound: Array) -> Array:
+        norms = jnp.linalg.norm(a, axis=1, keepdims=True)
+        return (a * jnp.minimum(1, bound / jnp.where(norms > 0, norms, 1))).astype(a.dtype)
+
+    return jax.tree.map(clip, x, bounds)
+
+
+def trimmed_gradient(
+    step_size: float = 0.5, *, incoherence: float = math.inf, tolerance: float = 1e-8
+) -> TrimmedGradient:
+    """The solver of `robust_pca` (Yi et al. 2016), for the problem `RobustPCA` from `robust_pca_start`.
+
+    **Arguments:**
+    - `step_size`: η in units of 1/σ₁.
+    - `incoherence`: μ. Rows are scaled down to the norm √(2μr/n) ‖U₀‖; by default they are not.
+    - `tolerance`: the run ends when ‖∇f‖ is at most this times ‖x‖ (at least 4 times the machine epsilon).
+
+    A step takes one gradient. `problem.parts(solution.x)` gives the low-rank and the sparse part.
+
+    **Raises:** `InputError` for numbers that are not positive.
+    """
+    check_positive("step_size", step_size)
+    if not (isinstance(incoherence, float) and incoherence == math.inf):
+        check_positive("incoherence", incoherence)
+    check_positive("tolerance", tolerance)
+    return TrimmedGradient(step_size, incoherence, tolerance)
+
+
+def robust_pca(
+    y: Any,
+    rank: int,
+    alpha: float = 0.1,
+    *,
+    gamma: float = 1.5,
+    observed: Any = None,
+    step_size: float = 0.5,
+    incoherence: float = math.inf,
+    noise: float = 0.1,
+    steps: int = 1000,
+    stop: StoppingRule | None | str = "auto",
+    key: Array | int = 0,
+    **options: Any,
+) -> Recovered:
+    """Find a low-rank matrix although some entries of the data are grossly wrong (Yi et al. 2016).
+
+    **Arguments:**
+    - `y`, `rank`, `alpha`, `gamma`, `observed`: see `RobustPCA`; by default up to a tenth of each row and of each
+      column may be wrong.
+    - `step_size`, `incoherence`: see `trimmed_gradient`.
+    - `noise`, `steps`, `stop`, `key`, `options`: as for `recover`; the misfit leaves out the entries with errors.
+
+    **Returns:** the `Solution`, with its `misfit`. `x` is `Factors(U, V)`, and the matrix is `x.left @ x.right.T`.
+    `RobustPCA(y, rank, alpha).parts(x)` gives the matrix and the errors.
+
+    **Raises:** `InputError` where an argument cannot be used.
+    """
+    problem = RobustPCA(y, rank, alpha, gamma=gamma, observed=observed)
+    solver = trimmed_gradient(step_size, incoherence=incoherence)
+    drawn = check_key(key, "the start")
+    x0 = begin(problem, robust_pca_start, drawn)
+    return run(problem, x0, solver, noise=noise, steps=steps, stop=stop, key=drawn, **options)

@@ -1,0 +1,1 @@
+"""Phase retrieval: signals from the magnitudes of their measurements."""

@@ -1,0 +1,261 @@
+"""Phase retrieval: a signal from the squared magnitudes of its measurements.
+
+Finds x ∈ Rⁿ or Cⁿ with |aᵢᴴx|² = yᵢ, i = 1 … m, up to a global sign or phase: a start that correlates with x, then
+descent on a loss. With u = A z, ψ = √y and 1_T, w the weights of `losses.py`:
+
+| method                 | z ←                                                      | step, real and complex |
+|------------------------|----------------------------------------------------------|------------------------|
+| `wirtinger`            | z − (μₜ/λ₀²)(1/m) A*((|u|² − y) ⊙ u)                     | 0.2, 0.2               |
+| `truncated-wirtinger`  | z + (2μ/m) A*(1_T ⊙ (y − |u|²)/ū)                        | 0.2, 0.2               |
+| `amplitude`            | z − (μ/m) A*(u − ψ u/|u|)                                | 0.6, 1                 |
+| `truncated-amplitude`  | z − (μ/m) A*(1_T ⊙ (u − ψ u/|u|))                        | 0.6, 1                 |
+| `reweighted-amplitude` | z − (μ/m) A*(w ⊙ (u − ψ u/|u|))                          | 2, 4                   |
+| `alternating`          | argmin ‖A z − ψ u/|u|‖, by conjugate gradients           |                        |
+| `lbfgs`                | L-BFGS on ½ Σ (|u| − ψ)², on real and imaginary parts    |                        |
+
+Here μₜ = min(1 − e^{−t/330}, μ) at t = 1, 2, …; `METHODS` has the start of each method too.
+
+| paper      | here                                                     |
+|------------|----------------------------------------------------------|
+| z, a       | `x`, the operator's rows                                 |
+| m          | `op.gain`, which is m for rows with E‖a‖² = n            |
+| λ₀²        | `problem.unit`, mean(y), frozen at the start             |
+| μ          | `step_size`                                              |
+
+Sources: Y. Chi, Y. M. Lu and Y. Chen, *Nonconvex Optimization Meets Low-Rank Matrix Factorization: An Overview*, IEEE
+Transactions on Signal Processing 67 (2019); the papers of the losses and starts are named in `losses.py` and
+`starts.py`; for `alternating`: P. Netrapalli, P. Jain and S. Sanghavi, *Phase Retrieval using Alternating Minimization*
+(2013).
+
+Guarantee: for Gaussian rows Wirtinger flow from the spectral start recovers x where m ≳ n log n, the truncated methods
+where m ≳ n, in O(log 1/ε) steps. The constants are not known; the table `METHODS` has what was measured, and a run with
+fewer measurements warns.
+
+Departures: each method can use the start of another one; `optimal` (Mondelli and Montanari 2018) needs the fewest
+measurements. If Wirtinger flow diverges, it runs again with μ = 0.1 and a warning (not inside `jit`). Starts use
+Lanczos' method instead of power iteration, and are normalized for masks of unequal size. For complex signals
+`reweighted-amplitude` has the step size 4: the paper's, 6 as recalled, succeeds less often (at n = 128, m = 4n in six
+of eight trials instead of all).
+
+Use it for Gaussian measurements and for Fourier transforms with masks (`CodedDiffraction`). No method here finds a
+signal from a single Fourier transform without masks, since shifts and reflections have the same magnitudes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Any, ClassVar, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jaxtyping import Array, PyTree
+
+from ...core import trees
+from ...core.calls import Calls
+from ...core.errors import InputError, check_choice, check_flag, check_positive, is_traced, warn
+from ...core.optimizer import optimizer
+from ...core.setup import check_key
+from ...core.solver import GRADIENT, Solver, State, evaluate
+from ...core.status import Ending
+from ...core.stopping import StoppingRule
+from ...parts.linalg import conjugate_gradient
+from .. import starts
+from ..losses import Amplitude, Intensity, Loss, ReweightedAmplitude, TruncatedAmplitude, TruncatedPoisson
+from ..operators import Operator, as_operator
+from ..recover import Recovered, recover
+
+__all__ = ["METHODS", "Method", "phase_retrieval", "wirtinger"]
+
+_CAUTIOUS = 0.1  # the step size of a second run, if Wirtinger flow diverged
+
+
+def wirtinger(learning_rate: float = 0.2, ramp: float = 330.0) -> optax.GradientTransformation:
+    """Gradient descent with the step sizes of Wirtinger flow: min(1 − e^{−t/ramp}, learning_rate) at t = 1, 2, …
+
+    **Source:** Candès, Li and Soltanolkotabi (2015), Section 4.
+    """
+    check_positive("learning_rate", learning_rate)
+    check_positive("ramp", ramp)
+    return optax.scale_by_schedule(lambda count: -jnp.minimum(-jnp.expm1(-(count + 1) / ramp), learning_rate))
+
+
+class AlternatingState(State):
+    """`products` counts the iterations of conjugate gradients."""
+
+    products: Array
+
+
+class Alternating(Solver):
+    """Alternates between the phases of A x and the signal that fits them best, for the loss `Amplitude`.
+
+    Conjugate gradients start at `x` and run until the residual has fallen by the factor `tolerance`, or for `most`
+    iterations. Each counts as a gradient.
+    """
+
+    needs: ClassVar[frozenset[str]] = frozenset({"measurements"})
+
+    tolerance: Any = 1e-6
+    most: Any = 100
+
+    @property
+    def name(self) -> str:
+        return "alternating"
+
+    def init(self, problem: Any, x: Array, *, key: Array | None) -> AlternatingState:
+        return AlternatingState(**evaluate(problem, x), calls=GRADIENT, products=jnp.int32(0))
+
+    def step(self, problem: Any, state: AlternatingState, *, key: Array | None) -> AlternatingState:
+        def normal(v: Array) -> Array:
+            z = trees.unflatten(v, state.x)
+            image = problem.structure.pull(problem.op, z, problem.op.mv(z))
+            return trees.flatten(image) / (problem.gain * problem.unit)
+
+        # With the phases of A x the residual of the normal equations at x is minus the gradient of the loss.
+        flat, residual = trees.flatten(state.x), -trees.flatten(state.gradient)
+        flat, products = conjugate_gradient(normal, flat, residual, self.tolerance, self.most)
+        here = evaluate(problem, trees.unflatten(flat, state.x))
+        calls = state.calls + GRADIENT + Calls(gradient=products)
+        return AlternatingState(**here, calls=calls, products=state.products + products)
+
+
+class Method(NamedTuple):
+    """A method of `phase_retrieval`.
+
+    `loss(real)` and `solver(step_size)` create its parts; `step_size`: the defaults for real and for complex signals,
+    or None; `start`: the one of its paper; `enough(n, real)`: how many measurements it needs, and `condition` the same
+    in words.
+    """
+
+    loss: Callable[[bool], Loss]
+    solver: Callable[[float], Solver]
+    step_size: tuple[float, float] | None
+    start: str
+    enough: Callable[[int, bool], float]
+    condition: str
+
+    def own_step(self, real: bool) -> float:
+        """The default step size; 0 for a method without one."""
+        return 0.0 if self.step_size is None else self.step_size[0 if real else 1]
+
+
+def _descent(step_size: float) -> Solver:
+    return optimizer(optax.sgd, learning_rate=step_size)
+
+
+def _lbfgs(_: float) -> Solver:
+    return optimizer(optax.lbfgs)
+
+
+def _alternating(_: float) -> Solver:
+    return Alternating()
+
+
+def _wirtinger(step_size: float) -> Solver:
+    return optimizer(wirtinger, learning_rate=step_size)
+
+
+def _times(real: float, complex: float) -> tuple[Callable[[int, bool], float], str]:
+    """m ≥ a multiple of n, for real and for complex signals."""
+    words = f"m ≥ {real:g} n for real signals and {complex:g} n for complex ones (Gaussian rows, measured)"
+    return lambda n, is_real: (real if is_real else complex) * n, words
+
+
+METHODS: dict[str, Method] = {
+    "wirtinger": Method(
+        lambda real: Intensity(), _wirtinger, (0.2, 0.2), "spectral",
+        lambda n, real: n * math.log(n), "m ≥ n log n (the theorem's, with the constant 1)",
+    ),
+    "truncated-wirtinger": Method(
+        lambda real: TruncatedPoisson(), _descent, (0.2, 0.2), "truncated", *_times(4, 5)
+    ),
+    "amplitude": Method(lambda real: Amplitude(), _descent, (0.6, 1.0), "truncated", *_times(4, 4)),
+    "truncated-amplitude": Method(
+        lambda real: TruncatedAmplitude(), _descent, (0.6, 1.0), "orthogonality_promoting", *_times(2.5, 4)
+    ),
+    "reweighted-amplitude": Method(
+        lambda real: ReweightedAmplitude(10.0 if real else 5.0), _descent, (2.0, 4.0), "maximal_correlation",
+        *_times(2.5, 4),
+    ),
+    "alternating": Method(lambda real: Amplitude(), _alternating, None, "spectral", *_times(4, 5)),
+    "lbfgs": Method(lambda real: Amplitude(), _lbfgs, None, "truncated", *_times(4, 4)),
+}  # fmt: skip
+"""The methods by name."""
+
+
+def phase_retrieval(
+    op: Any,
+    y: Array,
+    method: str = "truncated-amplitude",
+    *,
+    init: str | Callable[..., PyTree] | PyTree | None = None,
+    real: bool | None = None,
+    step_size: float | None = None,
+    noise: float = 0.1,
+    steps: int = 2000,
+    stop: StoppingRule | None | str = "auto",
+    key: Array | int = 0,
+    **options: Any,
+) -> Recovered:
+    """Recover a signal from intensities y = |A x|².
+
+    **Arguments:**
+    - `op`: an `Operator`, a matrix of shape (m, n), or a Lineax operator.
+    - `y`: intensities, of the operator's `out_shape`.
+    - `method`: one of `METHODS`.
+    - `init`: a start by name (one of `STARTS`, or `"random"`), a function `(problem, key) -> x0`, or a point; each
+      method has its default.
+    - `real`: whether the signal is real; by default if the operator (or the given point) is real. A real signal stays
+      real with a complex operator.
+    - `step_size`: μ; each method has its default.
+    - `noise`, `steps`, `stop`, `key`, `options`: as for `recover`; the misfit compares magnitudes.
+
+    **Returns:** the `Solution`, with its `misfit`.
+
+    **Raises:** `InputError` where an argument cannot be used. Warns where there are fewer measurements than the
+    method needs, and where Wirtinger flow diverged and was run again with a step size of 0.1.
+    """
+    check_choice("method", method, METHODS)
+    op, row = as_operator(op), METHODS[method]
+    drawn = check_key(key, "the start")
+    begin = row.start if init is None else init
+    if real is not None:
+        check_flag("real", real)
+    else:
+        is_point = not (isinstance(begin, str) or callable(begin))
+        of_op = jnp.issubdtype(op.dtype, jnp.complexfloating)
+        real = not (any(map(np.iscomplexobj, jax.tree.leaves(begin))) if is_point else of_op)
+    if isinstance(begin, str):
+        check_choice("init", begin, [*starts.STARTS, "random"])
+        begin = starts.random(real=real) if begin == "random" else starts.start(begin, real=real)
+    if step_size is not None:
+        if row.step_size is None:
+            raise InputError("step_size", step_size, f"none: {method} has no step size")
+        check_positive("step_size", step_size)
+    _warn_if_few(op, method, real)
+
+    settings: dict[str, Any] = {"noise": noise, "steps": steps, "stop": stop, "key": drawn, **options}
+
+    def run(mu: Any) -> Recovered:
+        return recover(op, y, None, row.loss(real), init=begin, solver=row.solver(mu), **settings)
+
+    own = row.own_step(real)
+    if method != "wirtinger" or step_size is not None or options.get("throw") or options.get("checkpoint"):
+        return run(own if step_size is None else step_size)
+    solution = run(own)
+    if is_traced(solution.status) or np.ndim(solution.status.code) or solution.status.ending != Ending.DIVERGED:
+        return solution
+    warn(f"wirtinger diverged at step {int(solution.steps)} with step_size {own:g}; run again with {_CAUTIOUS:g}")
+    return run(_CAUTIOUS)
+
+
+def _warn_if_few(op: Operator, method: str, real: bool) -> None:
+    count, row = op.count, METHODS[method]
+    if is_traced(count) or int(count) >= row.enough(op.size, real):
+        return
+    warn(
+        f"y: {int(count)} measurements of {op.size} coordinates, {int(count) / op.size:.2g} of each, may be too few "
+        f"for {method}: {row.condition}"
+    )

@@ -1,0 +1,1 @@
+"""Synchronization: labels, phases or rotations of items from their pairwise differences."""

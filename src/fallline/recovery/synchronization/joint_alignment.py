@@ -1,0 +1,217 @@
+"""Joint alignment: the label of each item, such as its shift or turn, from noisy differences of pairs.
+
+Finds labels xᵢ ∈ {0, …, m − 1} from pairs that say yᵢⱼ ≈ xᵢ − xⱼ (mod m), by the projected power method for the
+maximum-likelihood estimate. With zᵢ the unit vector of the label xᵢ it is max zᵀLz, where the m × m blocks
+
+    Lᵢⱼ[α, β] = ℓᵢⱼ(α − β),      ℓᵢⱼ(d) = log P(yᵢⱼ | xᵢ − xⱼ = d)
+
+are circulant. So L is never made: a Fourier transform over the labels turns it into one Hermitian matrix of the pairs
+for each frequency, and a product takes time proportional to m times the number of pairs. Frequency 0 changes nothing
+and is left out.
+
+    start:  zᵢ ← P(μ n ẑᵢ),  ẑ a random column of the part of L that its leading eigenvectors make, one a frequency
+    loop:   zᵢ ← P(μ Σⱼ Lᵢⱼ zⱼ)  for all i,      μ = c / σ_m(L)
+
+P projects on the simplex. The answer is the largest entry of each zᵢ, after a last vote of the other items.
+
+| paper        | here                                          |
+|--------------|-----------------------------------------------|
+| y, Ω         | `differences`, `first`, `second`              |
+| m            | `labels`                                      |
+| c            | `step_size`                                   |
+| P₀           | `noise`                                       |
+
+Source: Y. Chen and E. J. Candès, *The Projected Power Method: An Efficient Algorithm for Joint Alignment from Pairwise
+Differences*, Communications on Pure and Applied Mathematics 71 (2018), Algorithm 1.
+
+Guarantee: if each difference is right with probability π₀ and else uniform, all labels are found in O(log n) steps for
+π₀ > 2 √(1.01 log n / (mnp)), where a share p of the pairs is known; below nearly this limit no method can. The theorem
+is for large n. Measured, 200 items need 1.5 times the limit.
+
+Departures: the paper takes the best approximation of L of rank m, which has one eigenvector of each frequency where the
+signal stands out. The column is multiplied by n, since otherwise the first points are nearly uniform. The paper has one
+run. With images of digits one in three ended in a lesser maximum, so that here the likeliest answer of four counts.
+
+Use it for shifts of signals and images, turns by a multiple of 360°/m, or a place on a grid. The scores may come from
+any law of errors, or from the data, such as a cross-correlation. For angles without a grid, use
+`phase_synchronization`.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from typing import Any
+
+import equinox as eqx
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jaxtyping import Array, Complex, Float, Int
+
+from ...core.compiling import QuickProgram
+from ...core.errors import check_count, check_positive
+from ...core.setup import check_key
+from ...core.status import Ending, Status
+from ...parts.prox import RowSimplex
+from .pair_scores import PairScores, as_scores, transformed
+from .pairs import check_connected, leading_vector
+from .projected_power import check_ending, iterate
+
+__all__ = ["Aligned", "joint_alignment"]
+
+_SURE = 0.5  # expected wrong labels, below which the answer counts as right
+_CHANCE = 0.05  # the largest chance with which random pairs may fit as well
+_SAMPLE, _SHARPEST = 2000, 1e3  # pairs that are enough to find β, and the largest β, relative to the scores
+_WEAKEST = 1e-3  # σ_m is at least this part of σ_1
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class Aligned:
+    """What `joint_alignment` found.
+
+    **Fields:**
+    - `x`: the labels, integers of shape (n,), relative to the first item, whose label is 0.
+    - `agreement`: the share of the pairs whose most likely difference is that of x.
+    - `doubts`: for each item the probability that its label is another one if those of the others are right, from 0 to
+      1. It follows from the law of errors, which is estimated from the answer if it is not given.
+    - `status`: how the run ended. "converged" only if fewer than half a label is expected to be wrong, and random pairs
+      would hardly ever fit as well: two or three items have too few pairs for that.
+    """
+
+    x: Int[np.ndarray, " n"]
+    agreement: float
+    doubts: Float[np.ndarray, " n"]
+    status: Status
+
+    def __str__(self) -> str:
+        wrong = f"{np.sum(self.doubts):.2g} of {len(self.x)} labels are expected to be wrong"
+        return f"{self.status}\n{self.agreement:.0%} of the pairs agree\n{wrong}"
+
+
+def joint_alignment(
+    first: Any,
+    second: Any,
+    differences: Any,
+    labels: int | None = None,
+    *,
+    noise: Any = None,
+    step_size: float = 10.0,
+    starts: int = 4,
+    steps: int = 100,
+    key: Any = 0,
+) -> Aligned:
+    """Find the label of each item from noisy differences of pairs, modulo the number of labels (Chen and Candès 2018).
+
+    **Arguments:**
+    - `first`, `second`: the items of each pair, integers from 0, of shape (pairs,). Pairs may be missing, as long as
+      the others connect all items.
+    - `differences`: the label of the first item minus that of the second, integers from 0 to m − 1 of shape (pairs,);
+      or the score of each difference 0, …, m − 1, real numbers of shape (pairs, m): log-likelihoods up to a constant
+      and a factor, or what stands for them, such as a cross-correlation.
+    - `labels`: m, at least 2; not needed for scores.
+    - `noise`: the probabilities of the errors 0, …, m − 1 of a difference, all above 0. By default an error is as
+      likely as any other.
+    - `step_size`: c; larger ones are safe.
+    - `starts`: the number of runs, each from another column; the likeliest answer counts.
+    - `steps`: the largest number of steps of a run.
+    - `key`: a key of `jax.random` or a seed, for the start.
+
+    **Returns:** an `Aligned`: `x`, `agreement`, `doubts`, `status`.
+
+    **Raises:** `InputError` for pairs that contradict each other or do not connect all items, and where another
+    argument cannot be used.
+    """
+    i, j, scores = as_scores(first, second, differences, labels, noise)
+    check_positive("step_size", step_size)
+    check_count("starts", starts, 1)
+    check_ending(0.0, steps)
+    n, m, pairs = int(max(i.max(), j.max())) + 1, scores.shape[1], len(i)
+    check_connected("first and second", i, j, n)
+    rng = np.random.default_rng(np.asarray(jax.random.key_data(check_key(key, "joint_alignment"))).tolist())
+
+    matrix, size = transformed(i, j, scores, n)
+    draw = rng.standard_normal((2, m // 2, n))
+    random = (draw[0] + 1j * draw[1]).astype(jax.dtypes.canonicalize_dtype(complex))
+    items = rng.permutation(n)[:starts].astype(np.int32)
+    values, vectors = _spectra(matrix, random)
+    weakest = max(float(np.min(values)), _WEAKEST * float(np.max(values)))
+    scaled = eqx.tree_at(lambda matrix: matrix.mu, matrix, np.asarray(step_size / weakest, matrix.mu.dtype))
+    best = -math.inf, *(None,) * 3
+    for item in items:
+        run = iterate(scaled, RowSimplex().project, n * _column(scaled, values, vectors, item), 0.0, 0.0, steps)
+        x, votes = (np.asarray(a) for a in _votes(matrix, run.x))
+        likelihood = float(np.sum(votes[np.arange(n), x], dtype=np.float64))
+        if likelihood > best[0]:
+            best = likelihood, run, x, votes
+    _, run, x, votes = best
+    assert run is not None and x is not None and votes is not None
+    own = scores[np.arange(pairs), (x[i] - x[j]) % m]
+    factor = 1.0 if noise is not None else _sharpness(scores, own, n)
+    doubts = _doubts(factor * size * votes.astype(np.float64), x)
+    wrong, cause = float(np.sum(doubts)), ""
+    ending = Ending.CONVERGED if run.settled else Ending.STEP_LIMIT
+    if wrong > _SURE:
+        ending, cause = Ending.POOR_FIT, f"{wrong:.2g} of {n} labels are expected to be wrong"
+    elif (chance := _chance(factor * scores, factor * own, n)) > _CHANCE:
+        ending, cause = Ending.UNCERTIFIED, f"random pairs may fit as well, with a chance of up to {chance:.2g}"
+    status = Status(np.int32(ending), np.int32(run.steps), np.int32(-1), solver="joint_alignment", cause=cause)
+    return Aligned((x - x[0]) % m, float(np.mean(own >= scores.max(axis=1))), doubts, status)
+
+
+def _spectrum(matrix: PairScores, first: Complex[Array, "frequencies n"]) -> tuple[Array, Array]:
+    """The largest eigenvalue of each frequency, and its vector; `first` has random numbers."""
+    return jax.vmap(lambda spectrum, v: leading_vector(lambda u: matrix.at(spectrum, u), v))(matrix.spectra, first)
+
+
+@jax.jit
+def _column(matrix: PairScores, values: Array, vectors: Array, item: Array) -> Float[Array, "n m"]:
+    """μ times the column of the item in the leading part of L."""
+    return matrix.mu * matrix.back(values[:, None] * vectors * jnp.conj(vectors[:, item])[:, None])
+
+
+def _vote(matrix: PairScores, z: Float[Array, "n m"]) -> tuple[Int[Array, " n"], Float[Array, "n m"]]:
+    """The labels that fit best to those of z, and the scores that these give to each label."""
+    votes = matrix(jax.nn.one_hot(jnp.argmax(z, axis=1), matrix.labels, dtype=z.dtype))
+    x = jnp.argmax(votes, axis=1)
+    return x, matrix(jax.nn.one_hot(x, matrix.labels, dtype=z.dtype))
+
+
+_spectra, _votes = QuickProgram(_spectrum, ()), QuickProgram(_vote, ())
+
+
+def _sharpness(scores: Float[np.ndarray, "pairs m"], own: Float[np.ndarray, " pairs"], items: int) -> float:
+    """The factor β for which exp(β score) are the probabilities of the differences, as the answer shows them.
+
+    Their mean score is then what the answer has. Of p pairs of n items n − 1 can always be met, which shows nothing;
+    the others count with one pair of chance added.
+    """
+    mean = scores.mean(axis=1)
+    free, checks = items - 1, len(scores) - items + 1
+    target = (np.sum(own - mean) - free * np.mean(scores.max(axis=1) - mean)) / (checks + 1)
+    some = (scores - mean[:, None])[:: max(len(scores) // _SAMPLE, 1)]
+    size = float(np.max(np.abs(some))) or 1.0
+    low, high = 0.0, _SHARPEST
+    for _ in range(40):
+        middle = (low + high) / 2
+        likely = np.exp(middle / size * (some - some.max(axis=1, keepdims=True)))
+        expected = np.mean(np.sum(likely * some, axis=1) / np.sum(likely, axis=1))
+        low, high = (middle, high) if expected < target else (low, middle)
+    return low / size
+
+
+def _chance(scores: Float[np.ndarray, "pairs m"], own: Float[np.ndarray, " pairs"], items: int) -> float:
+    """An upper bound of the chance that some labels fit random differences as well as these: Chernoff's for each of
+    the m^(n − 1) answers, in its best exponent β of a few."""
+    above = scores - own[:, None]
+    evidence = max(-np.sum(np.log(np.mean(np.exp(np.minimum(b * above, 700)), axis=1))) for b in 2.0 ** np.arange(8))
+    return math.exp(min((items - 1) * math.log(scores.shape[1]) - evidence, 0))
+
+
+def _doubts(votes: Float[np.ndarray, "n m"], x: Int[np.ndarray, " n"]) -> Float[np.ndarray, " n"]:
+    """The probability of all labels but x, from log-likelihoods."""
+    likely = np.exp(votes - votes.max(axis=1, keepdims=True))
+    own = np.arange(len(x)), x
+    rest = likely.copy()
+    rest[own] = 0
+    return rest.sum(axis=1) / likely.sum(axis=1)

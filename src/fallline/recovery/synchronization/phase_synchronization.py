@@ -1,0 +1,207 @@
+"""Phase synchronization: the phase of each item from noisy relative phases of pairs. Signs and rotations too.
+
+Finds xᵢ with |xᵢ| = 1 from a Hermitian matrix with Cᵢⱼ ≈ xᵢ x̄ⱼ for the pairs that were measured, and 0 for the others,
+by the generalized power method for the maximum-likelihood estimate, max xᴴCx:
+
+    start:  x ← P(leading eigenvector of C), or P(random numbers)
+    loop:   x ← P((C + αI) x)
+
+P sets each modulus to 1. The same code finds signs, rotations and other elements of `groups.py`, from a matrix of
+blocks Cᵢⱼ ≈ Xᵢ Xⱼᵀ. What it finds is then compared with the best answer that there can be: with the dual matrix
+
+    S = diag(Re(x̄ᵢ (Cx)ᵢ)) − C,      xᴴSx = 0,
+
+each other answer z has zᴴCz = xᴴCx − zᴴSz ≤ xᴴCx + n max(0, −λ_min(S)). So x is a global maximum if S has no negative
+eigenvalue, and otherwise this bounds how much better one could be.
+
+| paper      | here                                     |
+|------------|------------------------------------------|
+| C          | `pairs`                                  |
+| x          | `x`, with x₀ = 1                         |
+| α          | `shift`                                  |
+| λ_min(S)   | `dual`, a lower bound                    |
+| σ/√n       | `noise`, an estimate                     |
+
+Sources: N. Boumal, *Nonconvex Phase Synchronization* (2016), Algorithm 1 and Section 4; Y. Zhong and N. Boumal,
+*Near-Optimal Bounds for Phase Synchronization* (2018); Y. Chi, Y. M. Lu and Y. Chen, *Nonconvex Optimization Meets
+Low-Rank Matrix Factorization: An Overview* (2019).
+
+Guarantee: for C = zzᴴ + σW with standard normal noise and σ ≲ √(n / log n), the method converges linearly from the
+spectral start to the global maximum, and the largest error of a phase is of order σ √(log n / n). The constants are not
+known; measured, the maximum is proved up to σ ≈ 0.4 √n.
+
+Departures: λ_min(S) is bounded by Lanczos' method on the complement of x, with a failure probability of 1e-6. The
+diagonal of C, which changes nothing, is set to 0. Where half of the steps with α = 0 do not settle, which
+may be a cycle, the others have α = −λ_min(C).
+
+Use it for clocks, antennas, orientations of images, or two groups of items that agree or disagree. `noise` says whether
+the pairs determine anything: random ones give more than 0.5. For a position on a ring, with errors of any law, use
+`joint_alignment`.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jaxtyping import Array, Float, Inexact
+
+from ...core import trees
+from ...core.compiling import QuickProgram
+from ...core.errors import InputError, check_choice, check_nonnegative
+from ...core.setup import check_key
+from ...core.status import Ending, Status
+from ...parts.linalg import leading_eigenpairs
+from .dual import dual_bound
+from .groups import GROUPS, nearest_orthogonal
+from .pairs import PairMatrix, as_pairs, leading_vector
+from .projected_power import check_ending, iterate
+
+__all__ = ["Synchronized", "phase_synchronization"]
+
+_RANDOM = 0.45  # more noise than this is what random pairs show: 0.48 and more from 10 items on, measured
+_SAFE = 1.1  # times −λ_min(C), which Lanczos' method underestimates
+_PROVED = 1e-6  # the relative distance from the upper bound that counts as none
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class Synchronized:
+    """What `phase_synchronization` found.
+
+    **Fields:**
+    - `x`: the phases as complex numbers of shape (n,), signs of shape (n,), or matrices of shape (n, d, d); relative to
+      the first item, whose element is 1.
+    - `agreement`: how well the pairs agree with x, weighted by their size: 1 if all do exactly, near 0 if none does.
+    - `noise`: σ/√n as estimated from it, with the average number of partners for n: 0 for exact pairs. The maximum can
+      be proved up to about 0.4; random pairs give more than 0.5. NaN if no pair checks another. The error of a
+      phase is about `noise` / √2 radians.
+    - `value`: xᴴCx; `gap`: another answer can have a value higher by at most this part; 0 if x is proved to be best.
+    - `dual`: a lower bound of λ_min(S).
+    - `status`: how the run ended. "converged" only if the maximum is proved and the pairs are no random ones.
+    """
+
+    x: Inexact[np.ndarray, "n ..."]
+    agreement: float
+    noise: float
+    value: float
+    gap: float
+    dual: float
+    status: Status
+
+    def __str__(self) -> str:
+        about = "no pair checks another" if math.isnan(self.noise) else f"noise {self.noise:.2g} (random pairs: 0.5)"
+        best = "no other answer fits better" if self.gap <= _PROVED else f"another may fit up to {self.gap:.2g} better"
+        return f"{self.status}\nagreement of the pairs {self.agreement:.2g}, {about}\n{best}"
+
+
+def phase_synchronization(
+    pairs: Any,
+    group: str | None = None,
+    *,
+    init: str = "spectral",
+    shift: float | None = None,
+    tolerance: float = 1e-10,
+    steps: int = 1000,
+    key: Any = 0,
+) -> Synchronized:
+    """Find the phase, sign or rotation of each item from noisy relative ones of pairs (Boumal 2016).
+
+    **Arguments:**
+    - `pairs`: C, Hermitian, of shape (n, n) with Cᵢⱼ ≈ xᵢ x̄ⱼ, or (n, n, d, d) with blocks Cᵢⱼ ≈ Xᵢ Xⱼᵀ; 0 for a pair
+      that was not measured. Larger entries weigh more. Also a `scipy.sparse` matrix of shape (n, n).
+    - `group`: one of `GROUPS`; by default phases for a complex matrix, signs for a real one, rotations for blocks.
+    - `init`: `"spectral"` or `"random"`.
+    - `shift`: α, at least 0, in the units of C; by default 0, and −λ_min(C) after half of the steps.
+    - `tolerance`: the run ends when a step is at most this times √n (at least 8 machine epsilons).
+    - `steps`: the largest number of steps.
+    - `key`: a key of `jax.random` or a seed, for the start and the proof.
+
+    **Returns:** a `Synchronized`: `x`, `agreement`, `noise`, `value`, `gap`, `dual`, `status`.
+
+    **Raises:** `InputError` for a matrix that is not Hermitian or has NaN, for items that the pairs do not connect, and
+    where another argument cannot be used.
+    """
+    found = as_pairs("pairs", pairs)
+    group = _group(found.like, group)
+    check_choice("init", init, ("spectral", "random"))
+    if shift is not None:
+        check_nonnegative("shift", shift)
+    check_ending(tolerance, steps)
+    key = check_key(key, "phase_synchronization")
+    rng = np.random.default_rng(np.asarray(jax.random.key_data(key)).tolist())
+
+    matrix, (n, d, _) = found.matrix, found.like.shape
+    first = rng.standard_normal((2, n, d, d)).astype(trees.real_dtype(found.like))
+    first = first[0] + 1j * first[1] if group == "phases" else first[0]
+    x = jnp.asarray(first) if init == "random" else _spectrals(matrix, first, key)
+    alpha, most = (0.0, -(-steps // 2)) if shift is None else (shift / found.scale, steps)
+    run = iterate(matrix, GROUPS[group], x, alpha, tolerance, most)
+    taken = int(run.steps)
+    if steps > most and not run.settled:  # with this α the objective never falls, so that there is no cycle
+        alpha = _SAFE * max(0.0, -float(_lowests(matrix, first)))
+        run = iterate(matrix, GROUPS[group], run.x, alpha, tolerance, steps - most)
+        taken += int(run.steps)
+    x = run.x
+
+    value, dual = dual_bound(matrix, x, rng)
+    gap = n * d * max(0.0, -dual) / value if value > 0 else math.inf
+    agreement = value / found.total
+    noise = estimated_noise(agreement, found.count, n)
+    ending, cause = Ending.CONVERGED, ""
+    if noise > _RANDOM:
+        ending, cause = Ending.POOR_FIT, f"the pairs agree hardly better than random ones, noise {noise:.2g}"
+    elif gap > _PROVED:
+        ending = Ending.UNCERTIFIED if run.settled else Ending.STEP_LIMIT
+    status = Status(np.int32(ending), np.int32(taken), np.int32(-1), solver="phase_synchronization", cause=cause)
+    turned = np.asarray(x) @ np.asarray(x[0]).conj().T
+    answer = turned[:, 0, 0] if d == 1 else turned
+    return Synchronized(answer, agreement, noise, found.scale * value, gap, found.scale * dual, status)
+
+
+def _group(like: jax.ShapeDtypeStruct, group: str | None) -> str:
+    """The name of a group that fits the matrix."""
+    is_complex, has_blocks = jnp.issubdtype(like.dtype, jnp.complexfloating), like.shape[1] > 1
+    if group is None:
+        return "rotations" if has_blocks else "phases" if is_complex else "signs"
+    check_choice("group", group, GROUPS)
+    if (group not in ("phases", "signs")) != has_blocks or (group == "signs" and is_complex):
+        form = "blocks" if has_blocks else "complex numbers" if is_complex else "numbers"
+        raise InputError("group", f"'{group}' with a matrix of {form}", "one that fits the matrix")
+    return group
+
+
+def _spectral(matrix: PairMatrix, first: Inexact[Array, "n d d"], key: Array) -> Inexact[Array, "n d d"]:
+    """The leading eigenvectors of C; `first` has random numbers."""
+    n, d, _ = first.shape
+    if d == 1:
+        return leading_vector(matrix, first)[1]
+    vectors = leading_eigenpairs(lambda v: matrix(v.reshape(n, d, -1)).reshape(n * d, -1), n * d, d, key, first.dtype)
+    blocks = vectors[1].reshape(n, d, d)
+    # The eigenvectors are X Q for an unknown orthogonal Q, which the block of largest determinant gives away.
+    anchor = blocks[jnp.argmax(jnp.abs(jnp.linalg.det(blocks)))]
+    return blocks @ nearest_orthogonal(anchor).T
+
+
+def _lowest(matrix: PairMatrix, first: Inexact[Array, "n d d"]) -> Float[Array, ""]:
+    """λ_min(C)."""
+    return -leading_vector(lambda v: -matrix(v), first[:, :, :1])[0]
+
+
+_spectrals = QuickProgram(_spectral, ())
+_lowests = QuickProgram(_lowest, ())
+
+
+def estimated_noise(agreement: float, pairs: int, items: int) -> float:
+    """σ/√n as it follows from how well the pairs agree, with a correction for what the answer was fitted to.
+
+    Of p pairs of n items p − n + 1 are checks of the others; without one the noise is not known, NaN.
+    """
+    checks = pairs - items + 1
+    if checks < 1 or agreement <= 0:
+        return math.nan if checks < 1 else math.inf
+    partners = 2 * pairs / items
+    return math.sqrt(max(1 / agreement**2 - 1, 0.0) * pairs / checks / partners)

@@ -1,0 +1,1 @@
+"""The default solver behind `minimize`: trust region, interior point, multistart, implicit derivatives, covariance."""

@@ -1,0 +1,99 @@
+"""Save a solution to a file, and read it again: its point, certificate and error bars, history and cost."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+from pathlib import Path
+from typing import Any
+
+import jax
+import numpy as np
+
+from ..core.calls import Calls
+from ..core.certificate import Certificate, Verdict
+from ..core.checkpoint import read_arrays, write_arrays
+from ..core.errors import InputError
+from ..core.solution import Solution
+from ..core.status import Status
+from ..core.sweep import Sweep
+from .covariance import Uncertainty
+
+__all__ = ["load", "save"]
+
+_RECORDS = {cls.__name__: cls for cls in (Certificate, Solution, Status, Sweep, Uncertainty)}
+_PLAIN = (bool, int, float, str)
+_KIND = "solution"
+
+
+def save(path: str | Path, solution: Solution) -> None:
+    """Save a solution, except for the solver's `state` and the user's `aux`. An existing file is replaced.
+
+    **Arguments:** `path` — of the file; `solution` — with a point of arrays in dictionaries, lists and tuples.
+
+    **Raises:** `InputError` for anything else, such as a model (save its arrays), and where nothing can be written.
+    """
+    if not isinstance(solution, Solution):
+        raise InputError("solution", type(solution).__name__, "a Solution")
+    file = _file(path)
+    arrays: list[np.ndarray] = []
+    fields = _encode(dataclasses.replace(solution, state=None, aux=None), arrays)
+    try:
+        write_arrays(file, arrays, {"kind": _KIND, "fields": fields})
+    except OSError as error:
+        raise InputError("path", path, f"a file that can be written ({error.strerror})") from None
+
+
+def load(path: str | Path) -> Solution:
+    """Read a solution that `save` has written, with NumPy arrays.
+
+    **Raises:** `CheckpointError` where the file is missing or damaged; `InputError` where it holds something else.
+    """
+    arrays, about = read_arrays(_file(path))
+    if about.get("kind") != _KIND:
+        raise InputError("path", os.fspath(path), "a file written by save")
+    return _decode(about["fields"], list(arrays.values()))
+
+
+def _file(path: Any) -> Path:
+    if not isinstance(path, str | os.PathLike) or not str(path):
+        raise InputError("path", repr(path), "the name of a file")
+    return Path(path)
+
+
+def _encode(value: Any, arrays: list[np.ndarray]) -> Any:
+    """The value in terms of JSON; its arrays are appended to `arrays`."""
+    if isinstance(value, Verdict):
+        return {"Verdict": str(value)}
+    if value is None or type(value) in _PLAIN:
+        return value
+    if isinstance(value, jax.Array | np.ndarray | np.generic):
+        arrays.append(np.asarray(value))
+        return {"array": len(arrays) - 1}
+    if type(value) is dict and all(isinstance(name, str) for name in value):
+        return {"dict": {name: _encode(item, arrays) for name, item in value.items()}}
+    if type(value) in (list, tuple):
+        return {type(value).__name__: [_encode(item, arrays) for item in value]}
+    if isinstance(value, Calls):
+        return {"Calls": _encode(value.counts, arrays)}
+    if isinstance(value, Certificate | Solution | Status | Uncertainty):
+        fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+        return {type(value).__name__: {name: _encode(item, arrays) for name, item in fields.items()}}
+    raise InputError("solution", f"a point with a {type(value).__name__}", "arrays in dictionaries, lists and tuples")
+
+
+def _decode(value: Any, arrays: list[np.ndarray]) -> Any:
+    if not isinstance(value, dict):
+        return value
+    ((kind, content),) = value.items()
+    if kind == "array":
+        return arrays[content]
+    if kind == "Verdict":
+        return Verdict(content)
+    if kind == "Calls":
+        return Calls(**_decode(content, arrays))
+    if kind in ("list", "tuple"):
+        items = [_decode(item, arrays) for item in content]
+        return items if kind == "list" else tuple(items)
+    fields = {name: _decode(item, arrays) for name, item in content.items()}
+    return fields if kind == "dict" else _RECORDS[kind](**fields)

@@ -1,0 +1,54 @@
+"""The step of an optimizer as a linear filter: known stability limits, and where runs on a quadratic really explode."""
+
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+from fallline.diagnosis.optimizer_response import optimizer_response
+
+RATE, BETA = 0.1, 0.9
+
+
+def measured(update, steps=300):
+    """The response after some steps with gradients of size 1."""
+    random, x = np.random.default_rng(0), jnp.ones(50)
+    state = update.init(x)
+    for _ in range(steps):
+        _, state = update.update(jnp.asarray(random.choice([-1.0, 1.0], 50)), state, x)
+    return optimizer_response(update, state, x)
+
+
+@pytest.mark.parametrize(
+    ("update", "limit"),
+    [
+        (optax.sgd(RATE), 2 / RATE),
+        (optax.sgd(RATE, momentum=BETA), 2 * (1 + BETA) / RATE),
+        (optax.sgd(RATE, momentum=BETA, nesterov=True), 2 * (1 + BETA) / (1 + 2 * BETA) / RATE),
+        (optax.adam(RATE), 2 * (1 + BETA) / (1 - BETA) / RATE),
+        (optax.adamw(RATE, weight_decay=0.1), 2 * (1 + BETA) / (1 - BETA) / RATE),
+        (optax.chain(optax.clip_by_global_norm(1e9), optax.rmsprop(RATE)), 2 / RATE),
+    ],
+    ids=["sgd", "momentum", "nesterov", "adam", "adamw", "rmsprop"],
+)
+def test_the_largest_stable_curvature_is_that_of_the_theory(update, limit, x64):
+    found = measured(update)
+    assert found.is_linear
+    np.testing.assert_allclose(2 / (found.rates * found.alternating), limit, rtol=0.01)
+
+
+@pytest.mark.parametrize("update", [optax.sgd(RATE, momentum=BETA), optax.sgd(RATE, momentum=BETA, nesterov=True)])
+def test_runs_on_a_quadratic_explode_beyond_it(update, x64):
+    found = measured(update)
+    limit = float(2 / (found.rates[0] * found.alternating))
+    for curvature, stays in ((0.98 * limit, True), (1.02 * limit, False)):
+        x = jnp.ones(1)
+        state = update.init(x)
+        for _ in range(2000):
+            change, state = update.update(curvature * x, state, x)
+            x = x + change
+        assert (abs(float(x[0])) < 1) == stays
+
+
+def test_sign_descent_is_no_filter(x64):
+    assert not measured(optax.lion(RATE)).is_linear

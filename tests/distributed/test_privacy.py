@@ -1,0 +1,57 @@
+"""Clipping against NumPy, and the accountant against the integrals that define privacy."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+import scipy
+
+from fallline import InputError
+from fallline.distributed import privacy
+from fallline.distributed.privacy import Releases, calibrate, clipped_gradient, epsilon_of
+
+
+@pytest.mark.parametrize("minus", [None, np.ones(3)])
+def test_each_example_is_clipped_alone_and_one_with_nan_counts_as_zero(minus, x64, monkeypatch):
+    monkeypatch.setattr(privacy, "_AT_ONCE", 1)  # three turns, the last one not full
+    rows = np.random.default_rng(0).normal(size=(20, 3))
+    each = rows * (rows @ (np.arange(3.0) - (0 if minus is None else minus)))[:, None]
+    expected = (each / np.maximum(1, np.linalg.norm(each, axis=1) / 0.7)[:, None])[1:].sum(0) / 20
+    rows[0, 1] = np.nan
+    found = jax.jit(lambda c: clipped_gradient(lambda x, a: (a @ x) ** 2 / 2, jnp.arange(3.0), rows, c, minus=minus))
+    np.testing.assert_allclose(found(0.7), expected, rtol=1e-12)
+    np.testing.assert_array_equal(found(0.0), 0)
+
+
+def test_the_exact_epsilon_has_the_delta_of_the_definition():
+    releases = [Releases(5.0, 9), Releases(10.0, 64)]  # μ = 1
+    t, normal = np.linspace(-12, 12, 400001), scipy.stats.norm.pdf
+    excess = np.maximum(normal(t - 1) - np.exp(epsilon_of(releases)) * normal(t), 0)
+    assert np.trapezoid(excess, t) == pytest.approx(1e-5, rel=1e-5)
+    assert epsilon_of(releases, accountant="zcdp") == pytest.approx(0.5 + np.sqrt(2 * np.log(1e5)))
+    assert epsilon_of([]) == 0
+
+
+def test_sampled_releases_have_the_figures_of_the_package_dp_accounting():
+    found = [epsilon_of([Releases(z, 900, 0.02)]) for z in (1.0, 8.0)]
+    assert found == pytest.approx([7.395484, 0.594861], abs=1e-6)
+
+
+@pytest.mark.parametrize("sampled", [1.0, 0.02])
+def test_the_calibrated_noise_is_the_least_that_is_enough(sampled):
+    z = calibrate(lambda z: [Releases(z, 100, sampled)], 1.0)
+    assert epsilon_of([Releases(z, 100, sampled)]) <= 1 < epsilon_of([Releases(0.999 * z, 100, sampled)])
+
+
+@pytest.mark.parametrize(
+    ("word", "arguments"),
+    [
+        ("delta", ([], 1.0)),
+        ("multiplier", ([Releases(0.0)],)),
+        ("sampled", ([Releases(1.0, 1, 2.0)],)),
+        ("releases", (Releases(1.0),)),
+    ],
+)
+def test_bad_input(word, arguments):
+    with pytest.raises(InputError, match=f"^{word}:"):
+        epsilon_of(*arguments)

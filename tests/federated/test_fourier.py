@@ -1,0 +1,12 @@
+"""Products of random features against the kernel."""
+
+import numpy as np
+
+from fallline.federated.fourier import fourier_features
+
+
+def test_the_products_are_the_gaussian_kernel():
+    points = np.random.default_rng(0).normal(size=(5, 3)).astype(np.float32)
+    features = np.asarray(fourier_features(3, 40_000, 2.0)(points))
+    kernel = np.exp(-np.sum((points[:, None] - points) ** 2, axis=2) / 8)
+    np.testing.assert_allclose(features @ features.T, kernel, atol=4 / np.sqrt(40_000))
