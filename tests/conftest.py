@@ -1,8 +1,17 @@
-"""What all tests share: their precision, and how hard XLA tries."""
+"""What all tests share: the environment they run in, their precision, and how their programs are compiled."""
 
+import gc
+import importlib.metadata
 import itertools
+import os
 import signal
 from pathlib import Path
+
+# Set before JAX and NumPy load, so that a bare `pytest` computes what `make test` does.
+os.environ["JAX_ENABLE_X64"] = "0"
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+if importlib.metadata.version("jaxlib").startswith("0.10."):  # its older emitters compile a fifth faster
+    os.environ.setdefault("XLA_FLAGS", "--xla_cpu_use_fusion_emitters=false")
 
 import jax
 import numpy as np
@@ -11,6 +20,20 @@ import pytest
 # The background of a script ignores Ctrl-C, and would hand that down to what the tests start and interrupt.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_configure(config):
+    """Share compiled programs between test processes and between runs: compiling is most of what the tests do."""
+    folder = os.environ.get("FALLLINE_TEST_CACHE", config.rootpath / ".pytest_cache" / "jax")
+    jax.config.update("jax_compilation_cache_dir", str(folder))
+    jax.config.update("jax_persistent_cache_min_compile_time_secs", 0)
+    jax.config.update("jax_persistent_cache_min_entry_size_bytes", -1)
+
+
+def pytest_collection_finish(session):
+    """Tracing makes many short-lived objects. Keep the collector from scanning all modules and tests for them."""
+    gc.freeze()
+    gc.set_threshold(50_000, 20, 50)
 
 
 @pytest.fixture
