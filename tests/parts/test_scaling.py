@@ -1,0 +1,33 @@
+"""Column scales against mean and standard deviation, with outliers, constants and far origins."""
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from fallline.parts.scaling import column_scales, warn_if_unscaled
+
+ROWS = np.random.default_rng(0).normal([2020, 0.5, 9e4], [3, 0.01, 3e4], (200, 3))
+
+
+def test_without_outliers_they_are_mean_and_standard_deviation():
+    scales = column_scales(ROWS)
+    np.testing.assert_allclose([scales.center, scales.scale], [ROWS.mean(0), ROWS.std(0)], rtol=1e-12)
+    np.testing.assert_allclose(scales.restore(scales.standardize(ROWS)), ROWS, rtol=1e-12)
+
+
+def test_an_outlier_does_not_set_the_scale():
+    np.testing.assert_allclose(column_scales(np.vstack([ROWS, np.full(3, 1e12)])).scale, ROWS.std(0), rtol=0.2)
+
+
+def test_constant_and_mostly_zero_columns_have_a_scale():
+    scales = column_scales([[0, -7, 0]] * 9 + [[0, -7, 10]])
+    assert scales.constant.tolist() == [True, True, False]
+    np.testing.assert_allclose(scales.scale, [1, 7, 3])
+
+
+def test_the_warning_names_the_columns():
+    frame = pd.DataFrame(ROWS, columns=["year", "share", "price"])
+    with pytest.warns(UserWarning, match="standardize=True"):
+        uneven, far = warn_if_unscaled("X", frame, origin_matters=True)
+    assert "'price' varies far more than 'year', 'share'" in uneven and "values of 'year', 'share'," in far
+    assert warn_if_unscaled("X", column_scales(ROWS).standardize(ROWS), origin_matters=True) == ()
