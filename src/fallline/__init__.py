@@ -8,6 +8,7 @@ import importlib
 import pkgutil
 from typing import TYPE_CHECKING, Any
 
+from . import _deprecated  # first: its import hook must see the modules below
 from .certification.certify import certify, escape
 from .core.calls import Calls
 from .core.certificate import Certificate, Verdict
@@ -109,3 +110,6 @@ def __getattr__(name: str) -> Any:
 
 def __dir__() -> list[str]:
     return sorted({*globals(), *_packages()})
+
+
+_deprecated.serve_old_names(__name__)
