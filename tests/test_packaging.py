@@ -16,6 +16,7 @@ from types import ModuleType
 
 import jax
 import pytest
+from packaging.requirements import Requirement
 
 import fallline
 from fallline.claims.registry import catalog
@@ -81,6 +82,19 @@ def test_requirements_have_no_upper_bounds():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
     for requirement in project["dependencies"]:
         assert re.fullmatch(r"[a-z0-9-]+>=[0-9.]+", requirement), requirement
+
+
+def test_the_oldest_scikit_learn_allowed_has_validate_data():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
+    needs = {need.name: need for need in map(Requirement, project["dependencies"])}
+    assert "1.5.2" not in needs["scikit-learn"].specifier
+
+
+def test_only_the_tracing_subpackage_reads_jaxprs():
+    inside = re.compile(r"\.(eqns|invars|outvars|constvars|primitive)\b|ClosedJaxpr|jaxpr_as_fun")
+    package = Path(fallline.__file__).parent
+    readers = {file.parent for file in package.rglob("*.py") if inside.search(file.read_text("utf-8"))}
+    assert readers == {package / "core" / "tracing"}
 
 
 def test_import_loads_nothing_that_only_a_part_needs():

@@ -296,12 +296,12 @@ def broken(*_, **__):
 
 
 def test_internal_error_is_code_1_and_points_to_debug(run, monkeypatch):
-    monkeypatch.setattr(solving, "minimize", broken)
+    monkeypatch.setattr(solving.loop, "run", broken)
     assert run(*ROSENBROCK) == (1, "", "fallline: internal error, RuntimeError: a bug (--debug shows where)\n")
 
 
 def test_internal_error_with_debug_shows_where(run, monkeypatch):
-    monkeypatch.setattr(solving, "minimize", broken)
+    monkeypatch.setattr(solving.loop, "run", broken)
     code, _, err = run(*ROSENBROCK, "--debug")
     assert code == 1 and "in broken" in err
     assert err.endswith("\nfallline: internal error, RuntimeError: a bug\n")

@@ -145,7 +145,7 @@ def test_the_folder_is_whole_before_the_run(run, folder, monkeypatch):
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr(solving, "minimize", look)
+        patch.setattr(solving.loop, "run", look)
         assert run(*ROSENBROCK, "--steps", 7, "--checkpoint", "kept").code == 130
     assert [path.name for path in (folder / "kept").iterdir()] == ["solve.json"]
     assert run("resume", "kept").out.startswith("step limit at step 7\n")

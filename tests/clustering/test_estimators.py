@@ -31,8 +31,9 @@ def without_compiling(monkeypatch):
     def start(problem, x, solver, **options):
         return SimpleNamespace(x=x, status=SimpleNamespace(step=1))
 
-    for stand_in, name in ((few_shot, "transductive_few_shot"), (seeds, "k_means_plus_plus"), (start, "minimize")):
+    for stand_in, name in ((few_shot, "transductive_few_shot"), (seeds, "k_means_plus_plus")):
         monkeypatch.setattr(estimators, name, stand_in)
+    monkeypatch.setattr(estimators, "loop", SimpleNamespace(run=start))
 
 
 @parametrize_with_checks([PowerKMeans(3), LabelSpreading()])

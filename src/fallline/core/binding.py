@@ -11,7 +11,6 @@ from typing import Any, cast
 
 import equinox as eqx
 import jax
-import jax.extend.core as jex
 import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
@@ -19,9 +18,9 @@ from jaxtyping import Array, Float, PyTree
 from . import inputs, trees
 from .errors import InputError, guard, is_traced
 from .problem import EmpiricalRisk, FiniteSum, Objective, Problem
-from .squares import LeastSquares, Term, squares
+from .squares import LeastSquares
 from .tracing.program import Program, trace
-from .tracing.smoothness import kinks
+from .tracing.sums_of_squares import Term
 
 __all__ = ["bind", "check_needs", "traced"]
 
@@ -45,8 +44,7 @@ class TracedObjective(Problem):
         return self._call(x)[1]
 
     def kinks(self, x: PyTree) -> list[str]:
-        jaxpr, leaves = self.program.jaxpr, len(jax.tree.leaves(x))  # the first inputs are `x`, the others data
-        return kinks(jaxpr, [i < leaves for i in range(len(jaxpr.invars))])
+        return self.program.kinks()
 
     def _call(self, x: PyTree) -> tuple[Float[Array, ""], Any]:
         out = self.program(self.consts, x, self.args)
@@ -67,12 +65,7 @@ class TracedSquares(TracedObjective, LeastSquares):
     terms: tuple[Term, ...] = eqx.field(static=True, default=())
 
     def residuals(self, x: PyTree) -> Float[Array, " m"]:
-        jaxpr = self.program.jaxpr
-        found = [
-            jaxpr.invars[t.place] if t.equation < 0 else jaxpr.eqns[t.equation].outvars[t.place] for t in self.terms
-        ]
-        compute = jex.jaxpr_as_fun(jex.ClosedJaxpr(jaxpr.replace(outvars=found), self.consts))
-        arrays = compute(*jax.tree.leaves((x, self.args)))
+        arrays = self.program.squared(self.terms, self.consts, x, self.args)
         return jnp.concatenate(
             [jnp.ravel(np.sqrt(2 * t.weight) * a**t.power) for t, a in zip(self.terms, arrays, strict=True)]
         )
@@ -164,15 +157,14 @@ def _bind_objective(problem: Objective, args: tuple, x: PyTree, rebuild: Callabl
     _warn_if_captured(problem.fn)
     program, consts, leaves = traced("problem", problem.label, problem.fn, x, rebuild, args)
     inputs.check_no_nan("problem", consts)
-    shapes = [jax.ShapeDtypeStruct(v.aval.shape, v.aval.dtype) for v in program.jaxpr.outvars]
-    out = jax.tree.unflatten(program.out_tree, shapes)
+    out = jax.tree.unflatten(program.out_tree, program.results)
     if problem.has_aux:
         if not (isinstance(out, tuple) and len(out) == 2):
             raise InputError("problem", f"{problem.label} returning {_shapes(out)}", "(scalar, aux), for has_aux=True")
         out = out[0]
     _check_scalar(problem.label, out)
     known = (program, consts, leaves, problem.declared_bound, problem.has_aux)
-    terms = squares(program.jaxpr) if not problem.has_aux else ()
+    terms = program.squares() if not problem.has_aux else ()
     return TracedSquares(*known, terms) if terms else TracedObjective(*known)
 
 
@@ -195,7 +187,7 @@ def _bind_finite_sum(problem: FiniteSum, x: PyTree, rebuild: Callable[..., Any],
         run = functools.partial(trace, flat, x, batch, owner=problem.loss, static=rebuild)
         programs[n], consts[n] = guard("problem", problem.label, run)
         inputs.check_no_nan("loss", consts[n])
-        out = [v.aval for v in programs[n].jaxpr.outvars]
+        out = programs[n].results
         if len(out) != 1 or out[0].shape != (n,) or not jnp.issubdtype(out[0].dtype, jnp.floating):
             got = ", ".join(trees.describe(a) for a in out)
             raise InputError("loss", f"{got} from {n} rows", f"one real loss for each row: float[{n}]")

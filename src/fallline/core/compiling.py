@@ -29,7 +29,7 @@ class QuickProgram:
 
     @functools.cached_property
     def _compiled(self) -> Any:
-        options = _QUICK if jax.default_backend() == "cpu" and _are_known() else None
+        options = (_are_known() or None) if jax.default_backend() == "cpu" else None
         return jax.jit(self._fn, static_argnames=self._static, donate_argnames=self._donate, compiler_options=options)
 
     def __call__(self, *args: Any, **options: Any) -> Any:
@@ -68,10 +68,16 @@ def with_problem(fn: Callable[..., Any]) -> Callable[..., Any]:
 
 
 @functools.cache
-def _are_known() -> bool:
-    """Whether this version of XLA has these options."""
+def _are_known() -> dict[str, Any]:
+    """Those of the options for quick compiling that this version of XLA has."""
+    if _compiles(_QUICK):
+        return _QUICK
+    return {name: value for name, value in _QUICK.items() if _compiles({name: value})}
+
+
+def _compiles(options: dict[str, Any]) -> bool:
     try:
-        jax.jit(lambda: 0, compiler_options=_QUICK).lower().compile()
+        jax.jit(lambda: 0, compiler_options=options).lower().compile()
     except jax.errors.JaxRuntimeError:
         return False
     return True

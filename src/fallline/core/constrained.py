@@ -67,7 +67,7 @@ class Constrained(Problem):
 
     def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Problem:
         constraints = _traced(self.constraints, x, rebuild, self.args)
-        count = sum(v.aval.size for v in constraints.program.jaxpr.outvars)
+        count = sum(result.size for result in constraints.program.results)
         try:
             limits = [np.broadcast_to(limit, (count,)) for limit in (self.least, self.most)]
         except ValueError:
@@ -212,7 +212,7 @@ def _traced(constraints: Callable[..., Any], x: PyTree, rebuild: Callable[[PyTre
         return constraints
     name = getattr(constraints, "__name__", type(constraints).__name__)
     program, consts, leaves = traced("constraints", name, constraints, x, rebuild, inputs.as_arrays(args))
-    out = [v.aval for v in program.jaxpr.outvars]
+    out = program.results
     if not out or not all(jnp.issubdtype(a.dtype, jnp.floating) for a in out) or not sum(a.size for a in out):
         got = ", ".join(map(trees.describe, out)) or "nothing"
         raise InputError("constraints", f"{name} returning {got}", "real floating arrays")

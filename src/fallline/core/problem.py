@@ -19,7 +19,7 @@ from jaxtyping import Array, Float, PyTree
 from . import inputs, trees
 from .calls import COST, Calls
 from .errors import InputError, check_count, check_finite_number, check_flag
-from .tracing.smoothness import kinks
+from .tracing.smoothness import kinks_of
 
 __all__ = [
     "Declared",
@@ -117,8 +117,7 @@ class Problem(eqx.Module):
 
     def kinks(self, x: PyTree) -> list[str]:
         """Why the objective may not be twice differentiable in `x`: names of primitives."""
-        jaxpr = jax.make_jaxpr(self.value)(x).jaxpr
-        return kinks(jaxpr, [True] * len(jaxpr.invars))
+        return kinks_of(self.value, x)
 
     def errors(self, x: PyTree) -> Errors:
         """The errors of gradient and products at `x`, if they come from differences. Not called by compiled code."""

@@ -45,7 +45,7 @@ from jaxtyping import Array, Float, PyTree
 from ..core import inputs, trees
 from ..core.errors import InputError, check_count, check_flag, check_nonnegative
 from ..core.setup import check_key
-from ..core.tracing.marks import follow
+from ..core.tracing.marks import Operation, follow
 from ..parts.dense import DenseNetwork, as_network
 from ..parts.layers import activations, dense_layers, with_layers
 
@@ -86,14 +86,14 @@ def path_variation(model: PyTree, bound: Any) -> Float[Array, ""]:
     model, bound = as_network(model), jnp.abs(_as_input("bound", bound))
     _check_ramps((*activations(model, bound), "identity"))
 
-    def absolute(eqn: Any, operands: list[Any], marks: list[Any]) -> tuple[list[Any], bool]:
+    def absolute(operation: Operation, operands: list[Any], marks: list[Any]) -> tuple[list[Any], bool]:
         """The operation without signs: every unit is active then, and the outputs are the sums over their paths."""
         sizes = [
             jnp.abs(a) if mark is None and trees.is_floating(a) else a for a, mark in zip(operands, marks, strict=True)
         ]
-        if eqn.primitive.name in ("sub", "neg"):
+        if operation.name in ("sub", "neg"):
             return [sum(sizes)], True
-        return [eqn.primitive.bind(*sizes, **eqn.params)], True
+        return operation.apply(sizes), True
 
     return jnp.sum(follow(model, bound, True, absolute)[0])
 

@@ -45,7 +45,7 @@ from jaxtyping import Array, Bool, Float, Int, PyTree
 from ..core import inputs, trees
 from ..core.errors import InputError, check_choice, check_count, check_fraction, guard, is_traced
 from ..core.setup import check_key
-from ..core.tracing.marks import follow
+from ..core.tracing.marks import Operation, follow
 from ..parts.dense import as_network
 from ..parts.selection import largest_of_all
 
@@ -337,13 +337,13 @@ def _uses(rebuild: Callable[[PyTree], Any], point: PyTree, x: Array) -> PyTree:
     def total(point: PyTree) -> Array:
         sums: list[Array] = []
 
-        def rule(eqn: Any, operands: list[Any], marks: list[Any]) -> tuple[None, bool]:
-            name = eqn.primitive.name
+        def rule(operation: Operation, operands: list[Any], marks: list[Any]) -> tuple[None, bool]:
+            name = operation.name
             if name in ("scan", "while", "cond"):
                 raise InputError("model", f"a network with the operation {name!r}", "no loops or branches, or no `x`")
             if name in ("dot_general", "conv_general_dilated", "mul") and None in marks:
                 factors = [jnp.ones_like(a) if mark else a for a, mark in zip(operands, marks, strict=True)]
-                sums.append(jnp.sum(eqn.primitive.bind(*factors, **eqn.params)))
+                sums.append(jnp.sum(operation.apply(factors)[0]))
             return None, True
 
         follow(as_network(rebuild(point)), x, True, rule)

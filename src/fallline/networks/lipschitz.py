@@ -17,7 +17,7 @@ import numpy as np
 from jaxtyping import Array, Float
 
 from ..core.errors import InputError, check_counts
-from ..core.tracing.marks import follow
+from ..core.tracing.marks import Operation, follow
 from ..parts.dense import as_network
 from .conv_singular_values import conv_singular_values
 
@@ -67,10 +67,10 @@ def _bound(network: Any, shape: tuple[int, ...]) -> Array:
     return jnp.zeros(()) if constant is None else jnp.asarray(constant)
 
 
-def _layer(eqn: Any, operands: list[Any], marks: list[Any]) -> tuple[None, Any]:
+def _layer(operation: Operation, operands: list[Any], marks: list[Any]) -> tuple[None, Any]:
     """The constant of what an operation returns, from those of its operands."""
-    name, params = eqn.primitive.name, eqn.params
-    result = eqn.outvars[0].aval
+    name, params = operation.name, operation.params
+    result = operation.result
     if not jnp.issubdtype(result.dtype, jnp.floating):  # whole numbers jump
         raise InputError("model", f"a network with the operation {name!r}", _EXPECTED)
     if name in ("add", "sub", "mul", "div", "max", "min"):  # they repeat an operand along its axes of length 1

@@ -1,7 +1,7 @@
 """How far a point is from the kinks of its objective.
 
-`parts.pieces` gives numbers that are zero exactly at a kink, the gaps. If the gradient of a gap g has norm s, the kink
-is at a distance of about |g| / s.
+`core.tracing.pieces` gives numbers that are zero exactly at a kink, the gaps. If the gradient of a gap g has norm s,
+the kink is at a distance of about |g| / s.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ from jaxtyping import Array, PyTree
 
 from ..core import inputs
 from ..core.errors import InputError, is_traced
-from ..core.tracing.marks import follow
+from ..core.tracing.marks import Operation, follow
 from .dense import ACTIVATIONS, DenseNetwork
 
 __all__ = ["Cut", "activations", "cut", "dense_layers", "has_biases", "with_layers"]
@@ -62,8 +62,8 @@ def cut(network: Callable[[Array], Array], x: Array, after: Sequence[Array] | No
     names: list[str] = []
     sources: list[frozenset[int]] = []
 
-    def rule(eqn: Any, operands: list[Any], marks: list[Any]) -> tuple[Any, frozenset[int]]:
-        name, varies = eqn.primitive.name, [mark is not None for mark in marks]
+    def rule(operation: Operation, operands: list[Any], marks: list[Any]) -> tuple[Any, frozenset[int]]:
+        name, varies = operation.name, [mark is not None for mark in marks]
         every = frozenset[int]().union(*(mark for mark in marks if mark is not None))
         if activation := _activation(name, operands, varies):
             before.append(operands[varies.index(True)])

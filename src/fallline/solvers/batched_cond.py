@@ -8,10 +8,10 @@ from typing import Any, TypeVar
 import jax
 import jax.numpy as jnp
 from jax.custom_batching import custom_vmap
-from jax.extend.core import jaxpr_as_fun
 from jaxtyping import Array, Bool, PyTree
 
 from ..core import trees
+from ..core.tracing.layout import opened, run
 from ..core.tracing.program import Static
 
 __all__ = ["rarely", "step_where"]
@@ -27,12 +27,11 @@ def rarely(is_needed: Bool[Array, ""], costly: Callable[..., _Result], usual: _R
     Under `vmap` the members that need it are gathered and served a few at a time. `costly` must get all traced arrays
     as arguments, and the result has no derivative in reverse mode.
     """
-    # The rule below holds the program and not `costly`, whose closure would become part of a checkpoint's fingerprint.
-    program, form = jax.make_jaxpr(costly)(*arguments), jax.tree.structure(usual)
+    (program, consts), form = opened(jax.make_jaxpr(costly)(*arguments)), jax.tree.structure(usual)
 
     @jax.jit
     def traced_once(*arguments: Any) -> Any:
-        return jax.tree.unflatten(form, jaxpr_as_fun(program)(*jax.tree.leaves(arguments)))
+        return jax.tree.unflatten(form, run(program, [*consts, *jax.tree.leaves(arguments)]))
 
     @custom_vmap
     def one(is_needed: Array, usual: Any, arguments: Any) -> Any:

@@ -18,7 +18,7 @@ import jax.numpy as jnp
 from jaxtyping import Array, Float, PyTree
 
 from .. import trees
-from .marks import follow_marks
+from .marks import Operation, follow_marks
 
 __all__ = ["example_gradients", "gradient_gram"]
 
@@ -88,12 +88,12 @@ def _gradients(predict: Callable[[PyTree, PyTree], Array], params: PyTree, row: 
         """With shifts added to the z of the dense layers, so that the d are the gradients for these; and the a."""
         entering: dict[int, Array] = {}
 
-        def rule(eqn: Any, operands: list[Any], marks: list[Any]) -> tuple[Any, Any]:
-            if eqn.primitive.name in _REARRANGED:
+        def rule(operation: Operation, operands: list[Any], marks: list[Any]) -> tuple[Any, Any]:
+            if operation.name in _REARRANGED:
                 return None, marks[0]
             vector = marks.index(None)
             entering[marks[1 - vector]] = operands[vector]
-            return [eqn.primitive.bind(*operands, **eqn.params) + shifts[marks[1 - vector]]], None
+            return [operation.apply(operands)[0] + shifts[marks[1 - vector]]], None
 
         args = [*(others.get(i, a) for i, a in enumerate(leaves)), *jax.tree.leaves(row)]
         (result,), _ = follow_marks(closed, args, [i if i in dense else None for i in range(len(args))], rule)
@@ -113,16 +113,16 @@ def _dense_weights(closed: Any, leaves: list[Any], row: list[Any]) -> dict[int, 
     uses = Counter[int | None]()
     products: dict[int, Any] = {}
 
-    def rule(eqn: Any, operands: list[Any], marks: list[Any]) -> tuple[None, Any]:
-        if eqn.primitive.name in _REARRANGED:
+    def rule(operation: Operation, operands: list[Any], marks: list[Any]) -> tuple[None, Any]:
+        if operation.name in _REARRANGED:
             return None, marks[0]
         uses.update(marks)
-        if eqn.primitive.name == "dot_general" and None in marks:
+        if operation.name == "dot_general" and None in marks:
             side = marks.index(None)
-            other, summed = operands[side], eqn.params["dimension_numbers"][0][side]
+            other, summed = operands[side], operation.params["dimension_numbers"][0][side]
             is_vector = other.size == math.prod(other.shape[axis] for axis in summed)
             if is_vector and jnp.issubdtype(other.dtype, jnp.floating):
-                products[marks[1 - side]] = eqn.outvars[0].aval
+                products[marks[1 - side]] = operation.result
         return None, None
 
     marks = [*range(len(leaves)), *[None] * len(row)]

@@ -16,7 +16,7 @@ import numpy as np
 from jaxtyping import Array, Float, PyTree
 
 from ..errors import InputError
-from .marks import follow_marks
+from .marks import Operation, follow_marks
 
 __all__ = ["Layer", "layer_inputs", "layers_of"]
 
@@ -77,15 +77,15 @@ def layer_inputs(
     inputs: list[Array] = []
     leaves = jax.tree.leaves(x)
 
-    def rule(eqn: Any, operands: list[Any], marks: list[Any]) -> tuple[None, Any]:
-        name = eqn.primitive.name
+    def rule(operation: Operation, operands: list[Any], marks: list[Any]) -> tuple[None, Any]:
+        name = operation.name
         if name in _RESHAPED:
-            return None, _moved(eqn, marks[0]) if isinstance(marks[0], _Leaf) else marks[0]
+            return None, _moved(operation, marks[0]) if isinstance(marks[0], _Leaf) else marks[0]
         kinds = [type(mark) for mark in marks]
         if kinds in ([_Leaf, _Data], [_Data, _Leaf]):
             side = kinds.index(_Leaf)
             leaf, source = marks[side], marks[1 - side].layer
-            if leaf.axes is not None and (met := _met(eqn, operands, side)):
+            if leaf.axes is not None and (met := _met(operation, operands, side)):
                 layers.append(Layer(leaf.number, tuple(leaf.axes[axis] for axis in met[0])))
                 inputs.append(met[1])
                 return None, _Data(len(layers) - 1)
@@ -111,18 +111,18 @@ def layers_of(loss: Callable[[PyTree, PyTree], Array], x: PyTree, rows: PyTree) 
     return found
 
 
-def _moved(eqn: Any, leaf: _Leaf) -> _Leaf:
-    if eqn.primitive.name == "transpose" and leaf.axes is not None:
-        return leaf._replace(axes=tuple(leaf.axes[axis] for axis in eqn.params["permutation"]))
-    return leaf if eqn.primitive.name in _SAME else leaf._replace(axes=None)
+def _moved(operation: Operation, leaf: _Leaf) -> _Leaf:
+    if operation.name == "transpose" and leaf.axes is not None:
+        return leaf._replace(axes=tuple(leaf.axes[axis] for axis in operation.params["permutation"]))
+    return leaf if operation.name in _SAME else leaf._replace(axes=None)
 
 
-def _met(eqn: Any, operands: list[Any], side: int) -> tuple[Any, Array] | None:
+def _met(operation: Operation, operands: list[Any], side: int) -> tuple[Any, Array] | None:
     """If the operand `side` is the weights of a layer: their axes that meet the inputs, and these as rows."""
-    weights, data, given = operands[side], operands[1 - side], eqn.params
-    if eqn.primitive.name == "dot_general" and not given["dimension_numbers"][1][0]:
+    weights, data, given = operands[side], operands[1 - side], operation.params
+    if operation.name == "dot_general" and not given["dimension_numbers"][1][0]:
         axes, theirs = given["dimension_numbers"][0][side], given["dimension_numbers"][0][1 - side]
-    elif eqn.primitive.name == "conv_general_dilated" and side == 1 and given["feature_group_count"] == 1:
+    elif operation.name == "conv_general_dilated" and side == 1 and given["feature_group_count"] == 1:
         axes, theirs = given["dimension_numbers"].rhs_spec[1:], given["dimension_numbers"].out_spec[1:2]
         names = ("window_strides", "padding", "lhs_dilation", "rhs_dilation", "dimension_numbers")
         window = [weights.shape[axis] for axis in axes[1:]]

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import jax
 import jax.extend.core as jex
@@ -11,22 +11,36 @@ from jaxtyping import Array
 
 from .. import trees
 from ..errors import InputError, in_one_line
-from .pieces import evaluate
+from .layout import evaluate
 from .smoothness import bodies
 
-__all__ = ["follow", "follow_marks"]
+__all__ = ["Operation", "follow", "follow_marks"]
 
 _CALLS = frozenset({"jit", "checkpoint", "remat2"})
 _OWN_DERIVATIVES = frozenset({"custom_jvp_call", "custom_vjp_call", "custom_vjp_call_jaxpr"})
 
-Rule = Callable[[Any, list[Any], list[Any]], tuple[list[Any] | None, Any]]
+
+class Operation(NamedTuple):
+    """One step of a program, as a rule sees it.
+
+    `name` and `params` are those of its function in `jax.lax`; `result` has the shape and dtype of its first result;
+    `apply(operands)` computes its results.
+    """
+
+    name: str
+    params: Mapping[str, Any]
+    result: Any
+    apply: Callable[[Sequence[Any]], list[Any]]
+
+
+Rule = Callable[[Operation, list[Any], list[Any]], tuple[list[Any] | None, Any]]
 
 
 def follow(network: Callable[[Array], Array], x: Array, mark: Any, rule: Rule) -> tuple[Array, Any]:
     """Evaluate a network at the input `x`, which has a mark, and find the mark of the result.
 
-    `rule(equation, operands, marks)` says what an equation with a marked operand does: it returns the results, or None
-    where they are to be computed, and their mark. Operands that do not depend on `x` have the mark None.
+    `rule(operation, operands, marks)` says what an operation with a marked operand does: it returns the results, or
+    None where they are to be computed, and their mark. Operands that do not depend on `x` have the mark None.
 
     **Raises:** `InputError` for a network that fails, or has several results. One that the rule raises gets the path
     of the last array of the network that was used, so that the layer can be found.
@@ -41,11 +55,11 @@ def follow(network: Callable[[Array], Array], x: Array, mark: Any, rule: Rule) -
     paths = {id(leaf): path for path, leaf in jax.tree_util.tree_leaves_with_path(network)}
     last: Any = ()
 
-    def located(eqn: Any, operands: list[Any], marks: list[Any]) -> tuple[list[Any] | None, Any]:
+    def located(operation: Operation, operands: list[Any], marks: list[Any]) -> tuple[list[Any] | None, Any]:
         nonlocal last
         last = next((paths[id(a)] for a in operands if id(a) in paths and getattr(a, "ndim", 0) > 1), last)
         try:
-            return rule(eqn, operands, marks)
+            return rule(operation, operands, marks)
         except InputError as error:
             if name := jax.tree_util.keystr(last, simple=True, separator=".").removesuffix(".value"):
                 error.args = (str(error).replace("; expected", f", at or after {name}; expected", 1),)
@@ -81,8 +95,16 @@ def follow_marks(
                 values.update(zip(eqn.outvars, outs, strict=True))
                 found.update(zip(eqn.outvars, marks, strict=True))
                 continue
-            outs, mark = rule(eqn, operands, marks)
+            outs, mark = rule(_operation(eqn), operands, marks)
         values.update(zip(eqn.outvars, evaluate(jaxpr, eqn, operands) if outs is None else outs, strict=True))
         found.update(dict.fromkeys(eqn.outvars, mark))
     pairs = [read(v) for v in jaxpr.outvars]
     return [value for value, _ in pairs], [mark for _, mark in pairs]
+
+
+def _operation(eqn: Any) -> Operation:
+    def apply(operands: Sequence[Any]) -> list[Any]:
+        results = eqn.primitive.bind(*operands, **eqn.params)
+        return results if eqn.primitive.multiple_results else [results]
+
+    return Operation(eqn.primitive.name, eqn.params, eqn.outvars[0].aval if eqn.outvars else None, apply)

@@ -1,6 +1,6 @@
 """The smooth pieces of an objective that has kinks.
 
-`core.smoothness` finds the operations of a program that have a kink somewhere. Here the program is evaluated at a
+`smoothness` finds the operations of a program that have a kink somewhere. Here the program is evaluated at a
 point, and each such operation gives "gaps": numbers that are zero exactly at the kink, such as z for |z| or a − b for
 max(a, b). The signs of all gaps, their "sides", select the smooth piece of the objective on which the point is. The
 program can also be evaluated with given sides, which continues a piece beyond its kinks.
@@ -21,9 +21,11 @@ from jaxtyping import Array, Bool, Float, Int, PyTree
 
 from .. import trees
 from ..problem import Problem
-from .smoothness import COMPARISONS, bodies, judge, kinks, uses
+from .layout import evaluate, scan_operands
+from .primitives import CALLS, COMPARISONS
+from .smoothness import bodies, judge, kinks, uses
 
-__all__ = ["Kinked", "Piece", "Pieces", "evaluate"]
+__all__ = ["Kinked", "Piece", "Pieces"]
 
 _BATCH = 16  # gradients that are computed at once
 _MOST_WINDOW = 64  # entries of the largest pooling window whose gaps are computed
@@ -76,7 +78,7 @@ class Pieces:
             operands, ins = [read(v) for v in eqn.invars], [is_live(v) for v in eqn.invars]
             kink, passes = judge(eqn, ins, differentiated, jaxpr) if any(ins) else ("", False)
             inner = bodies(eqn, ins) if passes else []
-            if len(inner) == 1 and len(inner[0][1]) == len(ins) and eqn.primitive.name not in ("scan", "while"):
+            if inner and eqn.primitive.name in CALLS:
                 outs, lives = self._run(inner[0][0], operands, inner[0][1])
             else:
                 lives = [passes] * len(eqn.outvars)
@@ -91,9 +93,11 @@ class Pieces:
         name = eqn.primitive.name
         if name in COMPARISONS and passes and jnp.issubdtype(operands[0].dtype, jnp.floating):
             kink, gap = "comparison", operands[0] - operands[1]
-        elif kink and kink not in ("where", "comparison", "cond"):  # their kinks are those of the comparison before
-            make = _GAPS.get(name)
-            gap = None if make is None else make(eqn.params, *operands)
+        elif kink and not _follows_comparison(eqn, kink):
+            try:
+                gap = _GAPS[name](eqn.params, *operands)
+            except KeyError:  # an operation without gaps, or with other parameters than those known
+                gap = None
         else:
             return []
         if gap is None:
@@ -117,15 +121,14 @@ class Pieces:
                 self.unknown += branch.unknown
                 for name, gap in zip(branch.names, branch.found, strict=True):
                     self._add(name, jnp.where(operands[0] == i, gap, jnp.inf))
-        elif eqn.primitive.name == "scan":
-            self._scanned(eqn, inner[0][0], operands)
+        elif eqn.primitive.name == "scan" and (counts := scan_operands(eqn)):
+            self._scanned(eqn, inner[0][0], operands, *counts)
         else:
             self.unknown += [
                 f"{name} in {eqn.primitive.name}" for body, ins in inner for name in kinks(body.jaxpr, ins)
             ]
 
-    def _scanned(self, eqn: Any, body: Any, operands: list[Any]) -> None:
-        consts, carried = eqn.params["num_consts"], eqn.params["num_carry"]
+    def _scanned(self, eqn: Any, body: Any, operands: list[Any], consts: int, carried: int) -> None:
         fixed, carry, rows = operands[:consts], operands[consts : consts + carried], operands[consts + carried :]
         turn = Pieces()
 
@@ -136,8 +139,7 @@ class Pieces:
             outs, _ = turn._run(body, args, [True] * len(args))
             return outs[:carried], turn.found
 
-        length, reverse = eqn.params["length"], eqn.params["reverse"]
-        _, stacked = jax.lax.scan(step, carry, rows, length, reverse)
+        _, stacked = jax.lax.scan(step, carry, rows, eqn.params["length"], eqn.params["reverse"])
         self.unknown += turn.unknown
         for name, gap in zip(turn.names, stacked, strict=True):
             self._add(name, gap)
@@ -146,6 +148,11 @@ class Pieces:
         self.names.append(name)
         self.found.append(gap)
         self.has_sides.append(has_sides)
+
+
+def _follows_comparison(eqn: Any, kink: str) -> bool:
+    """Whether the kink of an equation is that of the comparison before it."""
+    return kink in ("where", "comparison") or (kink == "cond" and bool(bodies(eqn, [True] * len(eqn.invars))))
 
 
 class Kinked(Problem):
@@ -252,13 +259,6 @@ class Piece(Problem):
         (gradient, _), product = jax.linearize(first_order, flat)
         rows, changes = jax.lax.map(product, jnp.eye(flat.size, dtype=flat.dtype))
         return gradient, rows, changes.T
-
-
-def evaluate(jaxpr: Any, eqn: Any, operands: list[Any]) -> list[Any]:
-    """Evaluate one equation of a program."""
-    given = {v: a for v, a in zip(eqn.invars, operands, strict=True) if not isinstance(v, jex.Literal)}
-    alone = jaxpr.replace(constvars=[], invars=list(given), outvars=eqn.outvars, eqns=[eqn])
-    return jex.jaxpr_as_fun(jex.ClosedJaxpr(alone, ()))(*given.values())
 
 
 # ---- one result for given sides --------------------------------------------------------------------------

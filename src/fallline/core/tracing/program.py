@@ -4,9 +4,9 @@
 is traced once to a jaxpr, and the arrays that it captures become arguments. A `Program` compares by structure: an equal
 program with other data reuses the compiled code.
 
-Where the jaxpr does not determine the result (callbacks, custom VJP rules, parameters of unknown kinds), two programs
-are equal only if the function and the objects that it uses are the same too. Sharing too little costs a compilation;
-sharing too much would give wrong gradients.
+Where the jaxpr does not determine the result (callbacks, custom VJP rules, unknown primitives or parameters), two
+programs are equal only if the function and the objects that it uses are the same too. A jaxpr of an unknown layout
+equals no other. Sharing too little costs a compilation; sharing too much would give wrong gradients.
 """
 
 from __future__ import annotations
@@ -23,6 +23,11 @@ import jax.core
 import jax.extend.core as jex
 import jax.numpy as jnp
 import numpy as np
+
+from .layout import opened, run
+from .primitives import KNOWN
+from .smoothness import kinks
+from .sums_of_squares import Term, squares, values_of
 
 __all__ = ["Identity", "Program", "Reader", "Static", "trace"]
 
@@ -44,6 +49,7 @@ class Identity:
 
 _PLAIN = (bool, int, str, bytes, type(None), np.dtype, enum.Enum, type)
 _BY_VALUE = (*_PLAIN, jax.sharding.Mesh, jax.sharding.Sharding, jax.tree_util.PyTreeDef)
+_BY_TEXT = ("UnspecifiedValue", "AbstractMesh", "FTTuple")  # private classes of JAX, whose text says all of them
 
 
 def _array_key(a: Any) -> Hashable:
@@ -59,6 +65,7 @@ def _aval_key(aval: Any) -> Hashable:
     return (getattr(aval, "shape", None), str(getattr(aval, "dtype", aval)), getattr(aval, "weak_type", False))
 
 
+_UNKNOWN_LAYOUT = (AttributeError, KeyError, TypeError, ValueError)
 _MOST_DERIVATIVES = 3  # of the objective that any oracle takes
 
 
@@ -91,7 +98,7 @@ class Reader:
             return self.array(value)
         if isinstance(value, jax.core.AbstractValue):
             return _aval_key(value)
-        if type(value).__module__.startswith("jax.") and type(value).__name__ in ("UnspecifiedValue", "AbstractMesh"):
+        if type(value).__module__.startswith("jax.") and type(value).__name__ in _BY_TEXT:
             return (type(value).__name__, str(value))
         return self.unknown(value)
 
@@ -116,6 +123,7 @@ class Reader:
         heads = tuple((number(v), _aval_key(v.aval)) for v in (*jaxpr.constvars, *jaxpr.invars))
         body = []
         for eqn in jaxpr.eqns:
+            self.opaque |= eqn.primitive.name not in KNOWN
             ins = tuple(number(v) for v in eqn.invars)
             outs = tuple((number(v), _aval_key(v.aval)) for v in eqn.outvars)
             body.append((eqn.primitive.name, self.parameters(eqn), ins, outs))
@@ -124,7 +132,7 @@ class Reader:
     def _custom_jvp(self, eqn: Any) -> Hashable:
         """The primal and the rule: tracing the rule is the only way to see what it does."""
         closed, symbolic = eqn.params["call_jaxpr"], eqn.params["symbolic_zeros"]
-        primal = (self.parameter(closed), eqn.params["num_consts"], symbolic)
+        primal = (self.parameter(closed), eqn.params.get("num_consts"), symbolic)
         if symbolic:  # the rule may do anything with what it knows to be zero
             self.opaque = True
             return primal
@@ -142,31 +150,27 @@ class Reader:
 
 
 def _hoist(closed: Any) -> tuple[Any, list[Any]]:
-    """Lift arrays captured inside inner `jit` calls to the top, so that they become arguments."""
-    jaxpr, captured = closed.jaxpr, dict(zip(closed.jaxpr.constvars, closed.consts, strict=True))
-    eqns, changed = [], False
+    """As `opened`, with the arrays captured inside inner `jit` calls among the first inputs too."""
+    jaxpr, consts = opened(closed)
+    captured, eqns = dict(zip(jaxpr.invars, consts, strict=False)), []
     for eqn in jaxpr.eqns:
         if eqn.primitive.name == "jit":
-            inner, consts = _hoist(eqn.params["jaxpr"])
-            if consts:
-                changed = True
-                hoisted = list(inner.constvars)
-                captured.update(zip(hoisted, consts, strict=True))
+            inner, its_consts = _hoist(eqn.params["jaxpr"])
+            if its_consts:
+                hoisted = inner.invars[: len(its_consts)]
+                captured.update(zip(hoisted, its_consts, strict=True))
                 eqn = _prepend_inputs(eqn, inner, hoisted)
         eqns.append(eqn)
-    if changed:
-        jaxpr = jaxpr.replace(constvars=list(captured), eqns=eqns)
+    if any(new is not old for new, old in zip(eqns, jaxpr.eqns, strict=True)):
+        jaxpr = jaxpr.replace(invars=[*captured, *jaxpr.invars[len(consts) :]], eqns=eqns)
     return jaxpr, list(captured.values())
 
 
 def _prepend_inputs(eqn: Any, inner: Any, hoisted: list[Any]) -> Any:
-    """The same `jit` equation with the constants of its body as leading operands."""
-    n = len(hoisted)
-    params = dict(eqn.params)
-    params["jaxpr"] = jex.ClosedJaxpr(inner.replace(constvars=[], invars=[*hoisted, *inner.invars]), ())
-    params["donated_invars"] = (False,) * n + tuple(params["donated_invars"])
-    for name in ("in_shardings", "in_layouts"):
-        params[name] = _plain_jit()[name] * n + tuple(params[name])
+    """The same `jit` equation with the body `inner`, whose first inputs are further operands."""
+    params = {**eqn.params, "jaxpr": jex.ClosedJaxpr(inner, ())}
+    for name in ("donated_invars", "in_shardings", "in_layouts"):
+        params[name] = _plain_jit()[name] * len(hoisted) + tuple(params[name])
     return eqn.replace(invars=[*hoisted, *eqn.invars], params=params)
 
 
@@ -177,14 +181,17 @@ def _plain_jit() -> dict[str, Any]:
 
 
 class Program:
-    """A traced function without its data. Hashable; equal where the computation is the same."""
+    """A traced function without its data, which are the first inputs of `jaxpr`. Equal where it computes the same."""
 
     def __init__(self, jaxpr: Any, in_tree: Any, out_tree: Any, owner: Callable[..., Any], static: Any):
         self.jaxpr = jaxpr
         self.in_tree = in_tree
         self.out_tree = out_tree
         reader = Reader()
-        key = reader.jaxpr(jaxpr)
+        try:
+            key = reader.jaxpr(jaxpr)
+        except _UNKNOWN_LAYOUT:
+            key = object()
         if reader.opaque:
             # Equal structure is still required: the same function may see other data.
             key = (Identity(owner), _static_key(static), key)
@@ -205,8 +212,30 @@ class Program:
         leaves, tree = jax.tree.flatten(args)
         if tree != self.in_tree:
             raise TypeError(f"this program was traced for {self.in_tree}, not {tree}")
-        out = jex.jaxpr_as_fun(jex.ClosedJaxpr(self.jaxpr, consts))(*leaves)
+        out = run(self.jaxpr, [*consts, *leaves])
         return jax.tree.unflatten(self.out_tree, out)
+
+    @property
+    def results(self) -> list[jax.ShapeDtypeStruct]:
+        """Shape and dtype of each array that it returns."""
+        return [jax.ShapeDtypeStruct(v.aval.shape, v.aval.dtype) for v in self.jaxpr.outvars]
+
+    def kinks(self) -> list[str]:
+        """The operations that may make it non-smooth as a function of its first argument."""
+        first = len(self.jaxpr.invars) - self.in_tree.num_leaves
+        varying = range(first, first + self.in_tree.children()[0].num_leaves)
+        return kinks(self.jaxpr, [i in varying for i in range(len(self.jaxpr.invars))])
+
+    def squares(self) -> tuple[Term, ...]:
+        """Its terms if it computes a sum of squares, up to a constant; else none."""
+        try:
+            return squares(self.jaxpr, len(self.jaxpr.invars) - self.in_tree.num_leaves)
+        except _UNKNOWN_LAYOUT:
+            return ()
+
+    def squared(self, terms: tuple[Term, ...], consts: list[Any], *args: Any) -> list[Any]:
+        """The arrays that these terms square, at `args`."""
+        return values_of(self.jaxpr, terms, [*consts, *jax.tree.leaves(args)])
 
 
 def _static_key(static: Any) -> Hashable:
@@ -234,7 +263,10 @@ def trace(
     **Returns:** the program and the arrays that `fn` captured.
     """
     closed, shape = jax.make_jaxpr(fn, return_shape=True)(*args)
-    jaxpr, consts = _hoist(closed)
+    try:
+        jaxpr, consts = _hoist(closed)
+    except _UNKNOWN_LAYOUT:  # inner calls keep their arrays, which then are part of the program's key
+        jaxpr, consts = opened(closed)
     owner = fn if owner is None else owner
     program = Program(jaxpr, jax.tree.structure(args), jax.tree.structure(shape), owner, static)
     return program, [c if isinstance(c, jax.Array | jax.core.Tracer) else np.asarray(c) for c in consts]

@@ -7,23 +7,20 @@ the jaxpr, follows the values that depend on the point, and reports the primitiv
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
+import jax
 import jax.extend.core as jex
 import jax.numpy as jnp
 
-__all__ = ["COMPARISONS", "bodies", "judge", "kinks", "uses"]
+from .primitives import CALLS, COMPARISONS, KINKED, KNOWN
 
-_KINKED = frozenset(
-    {"abs", "max", "min", "reduce_max", "reduce_min", "cummax", "cummin", "reduce_window_max", "reduce_window_min"}
-    | {"select_and_scatter_add", "select_and_gather_add", "sort", "top_k", "argmax", "argmin"}
-    | {"sign", "floor", "ceil", "round", "rem", "clamp", "nextafter", "reduce_precision", "bitcast_convert_type"}
-    | {"svd", "eigh", "eig"}  # where singular values vanish, or eigenvalues meet
-    | {"pure_callback", "io_callback", "ffi_call"}  # their code cannot be read
-)
-COMPARISONS = frozenset({"eq", "ne", "lt", "le", "gt", "ge"})
+__all__ = ["bodies", "judge", "kinks", "kinks_of", "uses"]
+
 # Smooth functions whose implementation subtracts a maximum to prevent overflow.
 _SMOOTH_CALLS = frozenset({"logaddexp", "logaddexp2", "_softmax"})
+_NESTED = CALLS | {"cond", "scan", "while"}  # without their inner programs nothing is known of them
 
 
 def kinks(jaxpr: Any, active: list[bool]) -> list[str]:
@@ -38,6 +35,12 @@ def kinks(jaxpr: Any, active: list[bool]) -> list[str]:
     return sorted(found)
 
 
+def kinks_of(fn: Callable[[Any], Any], x: Any) -> list[str]:
+    """`kinks` of a function of the point `x`."""
+    jaxpr = jax.make_jaxpr(fn)(x).jaxpr
+    return kinks(jaxpr, [True] * len(jaxpr.invars))
+
+
 def _is_smooth_abs(out: Any, jaxpr: Any) -> bool:
     """Whether a result |z| is only squared, or only used in log|z|: both are smooth where they are defined."""
     if any(v is out for v in jaxpr.outvars):
@@ -47,13 +50,13 @@ def _is_smooth_abs(out: Any, jaxpr: Any) -> bool:
         if not places:
             continue
         name = use.primitive.name
-        if name == "jit":  # functions such as jnp.square are jitted
-            inner = use.params["jaxpr"].jaxpr
+        if name == "jit" and (called := bodies(use, [True] * len(use.invars))):  # jnp.square, for one, is jitted
+            inner = called[0][0].jaxpr
             if not all(_is_smooth_abs(inner.invars[i], inner) for i in places):
                 return False
         elif not (
             name in ("square", "log")
-            or (name == "integer_pow" and use.params["y"] % 2 == 0)
+            or (name == "integer_pow" and use.params.get("y", 1) % 2 == 0)
             or (name == "mul" and len(places) == 2)
         ):
             return False
@@ -99,14 +102,16 @@ def judge(eqn: Any, ins: list[bool], differentiated: set[Any], jaxpr: Any) -> tu
         return "", False  # the maximum that log-sum-exp and softmax subtract, and which cancels
     if name in COMPARISONS:  # has a jump only if its result selects between values; those operations are reported
         return "", eqn.invars[0] is not eqn.invars[1]  # x != x is a test for NaN
-    if name in _KINKED:
+    if name in KINKED or name not in KNOWN:
         return "" if name == "abs" and _is_smooth_abs(eqn.outvars[0], jaxpr) else name, True
+    if name in _NESTED and not _inner(eqn, ins):
+        return name, True
     if name in ("cond", "select_n") and ins[0]:
         return {"cond": "cond", "select_n": "where"}[name], True
     if name == "convert_element_type":
         if jnp.issubdtype(eqn.invars[0].aval.dtype, jnp.bool_):
             return "comparison", True
-        if not jnp.issubdtype(eqn.params["new_dtype"], jnp.inexact):
+        if not jnp.issubdtype(eqn.outvars[0].aval.dtype, jnp.inexact):
             return "cast to integer", True
     return "", True
 
@@ -136,14 +141,21 @@ def bodies(eqn: Any, ins: list[bool]) -> list[tuple[Any, list[bool]]]:
     Empty for a function that is known to be smooth although its program has operations with kinks.
     """
     name = eqn.primitive.name
-    if name == "custom_jvp_call" and _call_name(eqn) in _SMOOTH_CALLS:
-        return []
-    if name == "cond":
-        return [(branch, ins[1:]) for branch in eqn.params["branches"]]
+    is_smooth = name == "custom_jvp_call" and _call_name(eqn) in _SMOOTH_CALLS
+    return [] if is_smooth or name not in KNOWN else _inner(eqn, ins)
+
+
+def _inner(eqn: Any, ins: list[bool]) -> list[tuple[Any, list[bool]]]:
+    """As `bodies`; empty where a call or a branch does not pass its operands on as they are."""
+    name = eqn.primitive.name
+    values = eqn.params.get("branches", ()) if name == "cond" else eqn.params.values()
     found = [
         value if isinstance(value, jex.ClosedJaxpr) else jex.ClosedJaxpr(value, ())
-        for value in eqn.params.values()
+        for value in values
         if isinstance(value, jex.ClosedJaxpr | jex.Jaxpr)
     ]
-    exact = len(found) == 1 and len(found[0].jaxpr.invars) == len(ins) and name not in ("scan", "while")
-    return [(body, ins if exact else [True] * len(body.jaxpr.invars)) for body in found]
+    if name != "cond" and name not in CALLS:
+        return [(body, [True] * len(body.jaxpr.invars)) for body in found]
+    passed = ins[1:] if name == "cond" else ins
+    fits = all(len(body.jaxpr.invars) == len(passed) for body in found) and (name == "cond" or len(found) == 1)
+    return [(body, passed) for body in found] if fits else []

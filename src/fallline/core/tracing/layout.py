@@ -1,0 +1,42 @@
+"""The few operations on jaxprs whose layout differs between versions of JAX, each written for all of them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import jax.extend.core as jex
+
+__all__ = ["evaluate", "opened", "run", "scan_operands"]
+
+
+def opened(closed: Any) -> tuple[Any, list[Any]]:
+    """A traced program with its constants as its first inputs, and the values of these."""
+    jaxpr = closed.jaxpr
+    return jaxpr.replace(constvars=[], invars=[*jaxpr.constvars, *jaxpr.invars]), list(closed.consts)
+
+
+def run(jaxpr: Any, inputs: Sequence[Any]) -> list[Any]:
+    """Evaluate a program that has no constants."""
+    return jex.jaxpr_as_fun(jex.ClosedJaxpr(jaxpr, ()))(*inputs)
+
+
+def evaluate(jaxpr: Any, eqn: Any, operands: Sequence[Any]) -> list[Any]:
+    """Evaluate one equation of a program."""
+    given = {v: a for v, a in zip(eqn.invars, operands, strict=True) if not isinstance(v, jex.Literal)}
+    return run(jaxpr.replace(constvars=[], invars=list(given), outvars=eqn.outvars, eqns=[eqn]), list(given.values()))
+
+
+def scan_operands(eqn: Any) -> tuple[int, int] | None:
+    """How many operands of a `scan` are constants and how many are carried; None where its layout is unknown."""
+    params = eqn.params
+    try:
+        if "num_consts" in params:
+            fixed, carried = params["num_consts"], params["num_carry"]
+        else:
+            fixed, carried, _ = (len(list(part)) for part in params["ft_in"].update(eqn.invars).unpack())
+        inner = [aval.shape for aval in params["jaxpr"].in_avals]
+        expected = [*inner[: fixed + carried], *((params["length"], *shape) for shape in inner[fixed + carried :])]
+    except (AttributeError, KeyError, TypeError, ValueError):
+        return None
+    return (fixed, carried) if expected == [v.aval.shape for v in eqn.invars] else None
