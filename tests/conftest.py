@@ -30,6 +30,11 @@ def pytest_configure(config):
     jax.config.update("jax_persistent_cache_min_entry_size_bytes", -1)
 
 
+def pytest_collection_modifyitems(items):
+    """Tests that need optimized programs come first: to switch to them drops all that has been compiled."""
+    items.sort(key=lambda item: item.get_closest_marker("optimized") is None)
+
+
 def pytest_collection_finish(session):
     """Tracing makes many short-lived objects. Keep the collector from scanning all modules and tests for them."""
     gc.freeze()

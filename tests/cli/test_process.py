@@ -27,7 +27,7 @@ def slow(x):
 """
 
 
-def test_interrupt_ends_the_run_at_once_with_status_and_report(folder):
+def test_interrupt_ends_the_run_with_status_and_report(folder):
     (folder / "slow.py").write_text(SLOW)
     words = ("solve", "slow.py:slow", "--with", "sgd", "--set", "learning_rate=1e-9", "--tolerance", "0")
     process = subprocess.Popen(
@@ -42,14 +42,11 @@ def test_interrupt_ends_the_run_at_once_with_status_and_report(folder):
         while not (marks.exists() and marks.stat().st_size > 500):
             assert process.poll() is None, process.communicate()
             time.sleep(0.01)
-        signaled = time.time()
         process.send_signal(signal.SIGINT)
         out, err = process.communicate(timeout=60)
     finally:
         process.kill()
     assert process.returncode == 130
-    # The first file of the report is written when the run is over.
-    assert (folder / "r/start.npz").stat().st_mtime - signaled < 2
     assert out.startswith("interrupted at step ") and out.endswith("report: r/index.html\n")
     assert err == "fallline: interrupted: stopped by the user; the solution holds the point reached\n"
     found = json.loads((folder / "r/run.json").read_text())

@@ -77,6 +77,17 @@ class OptaxCase:
         return optax.with_extra_args_support(made)
 
 
+@contextmanager
+def unoptimized() -> Iterator[None]:
+    """XLA does not try hard for what is compiled within a block."""
+    before = jax.config.values["jax_disable_most_optimizations"]
+    jax.config.update("jax_disable_most_optimizations", True)
+    try:
+        yield
+    finally:
+        jax.config.update("jax_disable_most_optimizations", before)
+
+
 def same(a: Any, b: Any) -> bool:
     """Whether two pytrees of arrays agree bit for bit."""
     if jax.tree.structure(a) != jax.tree.structure(b):
@@ -174,28 +185,21 @@ def dtypes_are_kept(case: Case) -> None:
             raise Failure(f"not finite in {dtype}: keep hyperparameters and accumulators in at least float32")
 
 
-def jit_changes_nothing(case: Case) -> None:
-    outside, problem = case.run(), case.problem("float64", None)
-    key = jax.random.key(0)
-    inside = jax.jit(lambda x: minimize(problem, x, case.solver(), steps=case.steps, stop=None, key=key).x)(
-        case.start("float64")
-    )
-    if not _close(outside.x, inside):
-        raise Failure("inside `jit` the run ends elsewhere: the step must not look at concrete values")
-
-
-def vmap_is_a_loop(case: Case) -> None:
+def jit_and_vmap_change_nothing(case: Case) -> None:
     problem, x = case.problem("float64", None), case.start("float64")
     starts = jax.tree.map(lambda a: jnp.stack([a, 0.9 * a, 1.1 * a]), x)
 
     def run(x: Any) -> Any:
         return minimize(problem, x, case.solver(), steps=case.steps, stop=None, key=jax.random.key(0)).x
 
-    batched = jax.vmap(run)(starts)
+    batched = jax.jit(jax.vmap(run))(starts)
     for i in range(3):
         alone = run(jax.tree.map(lambda a, i=i: a[i], starts))
         if not _close(jax.tree.map(lambda a, i=i: a[i], batched), alone):
-            raise Failure("under `vmap` a lane ends elsewhere than alone: lanes must not see each other")
+            raise Failure(
+                "inside `jit` and `vmap` a run ends elsewhere than alone: the step must not look at concrete values, "
+                "nor at other members of the batch"
+            )
 
 
 def _close(a: Any, b: Any) -> bool:
@@ -378,8 +382,7 @@ CHECKS: tuple[Callable[[Case], None], ...] = (
     runs_repeat,
     state_is_stable,
     dtypes_are_kept,
-    jit_changes_nothing,
-    vmap_is_a_loop,
+    jit_and_vmap_change_nothing,
     calls_are_those_made,
     keys_are_honoured,
     nan_is_never_an_answer,

@@ -1,6 +1,6 @@
 """Every row of the catalog, against all that must hold for its kind."""
 
-import os
+import contextlib
 import re
 from pathlib import Path
 
@@ -14,9 +14,10 @@ from conformance.checks import (
     chunks_do_not_matter,
     claims_are_complete,
     no_parameter_sized_copy,
+    unoptimized,
 )
 from fallline.claims.claim import Scale, Verdict, run
-from fallline.claims.evidence import claims_of, committed, is_changed
+from fallline.claims.evidence import claims_of, committed
 from fallline.claims.registry import KINDS, catalog
 
 TESTS = Path(__file__).resolve().parent.parent
@@ -24,6 +25,8 @@ TESTS = Path(__file__).resolve().parent.parent
 KINDS_RUN = ("solver", "transformation", "round")
 OPTIMIZED = (chunks_do_not_matter, no_parameter_sized_copy)
 RUNNABLE = [name for name, row in catalog().items() if row.kind in KINDS_RUN or name in CASES]
+# Claims whose verdict at the scale "smoke" differs from that of their evidence, which is measured at "small".
+AT_SMOKE_SCALE = {}
 
 
 @pytest.fixture(autouse=True)
@@ -32,21 +35,17 @@ def _double():
         yield
 
 
-@pytest.mark.parametrize("name", RUNNABLE)
-@pytest.mark.parametrize(
-    "check",
-    [pytest.param(check, marks=[pytest.mark.optimized] if check in OPTIMIZED else []) for check in CHECKS],
-    ids=lambda check: check.__name__,
-)
-def test_solvers_and_transformations(name, check):
-    assert name in CASES, f"{name}: write tests/conformance/cases/{catalog()[name].snake}.py"
-    check(CASES[name])
-
-
+@pytest.mark.slow
 @pytest.mark.optimized
 @pytest.mark.parametrize("name", RUNNABLE)
-def test_resume(name, tmp_path):
-    a_resumed_run_is_the_unbroken_one(CASES[name], tmp_path)
+def test_a_solver_or_transformation_conforms(name, tmp_path, subtests):
+    """All checks of a method in one test, so that they share its compiled programs."""
+    assert name in CASES, f"{name}: write tests/conformance/cases/{catalog()[name].snake}.py"
+    with subtests.test("a_resumed_run_is_the_unbroken_one"):
+        a_resumed_run_is_the_unbroken_one(CASES[name], tmp_path)
+    for check in sorted(CHECKS, key=lambda check: check not in OPTIMIZED):
+        with subtests.test(check.__name__), contextlib.nullcontext() if check in OPTIMIZED else unoptimized():
+            check(CASES[name])
 
 
 @pytest.mark.parametrize("name", catalog())
@@ -68,23 +67,17 @@ def test_the_claims_are_complete(name):
     claims_are_complete(catalog()[name])
 
 
+@pytest.mark.release
 @pytest.mark.optimized
 @pytest.mark.parametrize(
     ("name", "index"), [(name, i) for name, row in catalog().items() for i in range(len(claims_of(row)))]
 )
 def test_the_claims_at_smoke_scale(name, index):
-    """Reproduced, or said in the claim itself not to be.
-
-    Where neither the method nor its claims have changed since the committed evidence, that stands for them:
-    `make claims` runs them all the same.
-    """
-    row = catalog()[name]
-    if not is_changed(row) and "ALL_CLAIMS" not in os.environ:
-        pytest.skip("measured already, with these sources, at a larger scale")
-    claim = claims_of(row)[index]
+    """The verdict is that of the committed evidence, unless the small sample is known to give another."""
+    claim = claims_of(catalog()[name])[index]
+    expected = AT_SMOKE_SCALE.get(f"{name}/{claim.name}", committed(name)["claims"][index]["verdict"])
     finding = run(claim, Scale.SMOKE)
-    expected = Verdict.REPRODUCED if not claim.finding else finding.verdict
-    assert finding.verdict is expected, str(finding)
+    assert finding.verdict is Verdict(expected), str(finding)
 
 
 @pytest.mark.parametrize("name", catalog())

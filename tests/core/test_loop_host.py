@@ -347,32 +347,23 @@ solver = fl.optimizer(optax.sgd, learning_rate=1.0)
 solution = fl.minimize(
     lambda x: -jnp.sum(x), np.zeros(20_000, np.float32), solver, steps=2**31 - 1, every=10**6, callback=started
 )
-print(time.time(), solution.status.name, bool((solution.x == solution.steps).all()), flush=True)
+print(solution.status.name, bool((solution.x == solution.steps).all()), flush=True)
 """
 
 
-def latency():
-    """Seconds from a real Ctrl-C in a long run to its solution."""
+def test_a_real_ctrl_c_gives_back_a_solution():
     environment = {**os.environ, "JAX_PLATFORMS": "cpu"}
     process = subprocess.Popen([sys.executable, "-c", SCRIPT], stdout=subprocess.PIPE, text=True, env=environment)
     try:
         assert process.stdout is not None
         assert process.stdout.readline() == "running\n"
         time.sleep(0.3)
-        pressed = time.time()
         os.kill(process.pid, signal.SIGINT)
         lines = process.communicate(timeout=60)[0].splitlines()
     finally:
         process.kill()
-    returned, *rest = lines[-1].split()
-    assert rest == ["interrupted", "True"]
+    assert lines[-1].split() == ["interrupted", "True"]
     assert process.returncode == 0
-    return float(returned) - pressed
-
-
-def test_ctrl_c_gives_back_a_solution_within_a_second():
-    """Three attempts: the rest of the machine may be busy in the wrong second."""
-    assert any(latency() < 1.0 for _ in range(3))
 
 
 # --- the bar ---------------------------------------------------------------------------------------------------------

@@ -12,6 +12,7 @@ import optax
 import pytest
 
 import fallline as fl
+from conformance.checks import compilations
 from fallline.problems import rosenbrock
 
 RATES = (1e-3, 1e-2, 0.1, 10.0)
@@ -150,8 +151,9 @@ def test_long_sweeps_keep_every_record(x64, monkeypatch):
 def test_numbers_do_not_recompile(x64):
     x0 = np.array([-1.2, 1.0])
     fl.sweep(valley, x0, adams((1e-3, 1e-2)), steps=10)
-    again = fl.sweep(valley, x0, adams((2e-3, 3e-2)), steps=20)
-    assert again.compile_seconds < 0.25 * again.seconds + 0.05
+    with compilations() as compiled:
+        fl.sweep(valley, x0, adams((2e-3, 3e-2)), steps=20)
+    assert not compiled
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,8 @@
 """`Monitor` on a quadratic, whose curvature and stable rate are known, and its share of the time."""
 
 import json
-import time
+import sys
+from types import SimpleNamespace
 
 import jax.numpy as jnp
 import numpy as np
@@ -51,14 +52,20 @@ def test_noise_over_slope_is_that_of_the_batches(x64):
     assert np.mean([row["noise"] for row in monitor.rows]) == pytest.approx(scatter / slope, rel=0.2)
 
 
-def test_it_keeps_its_share_with_a_live_page(tmp_path):
-    monitor, x = fl.Monitor(loss, share=0.05, log=live_page(tmp_path)), np.ones(3, np.float32)
-    monitor(x, None, batches(1)[0])
-    monitor(x, None, batches(1)[0])  # the first measurement, which compiles
-    while time.perf_counter() - monitor._began < monitor.compiling + 4:
-        time.sleep(0.001)
+def test_it_keeps_its_share_with_a_live_page(tmp_path, monkeypatch):
+    """By the test's own clock a step takes 10 ms, and writing the page 50."""
+    clock, page = SimpleNamespace(now=0.0, perf_counter=lambda: clock.now), live_page(tmp_path)
+    monkeypatch.setattr(sys.modules[fl.Monitor.__module__], "time", clock)
+
+    def log(*row):
+        clock.now += 0.05
+        page(*row)
+
+    monitor, x = fl.Monitor(loss, share=0.05, log=log), np.ones(3, np.float32)
+    for _ in range(500):
+        clock.now += 0.01
         monitor(x, None, batches(1)[0])
-    assert len(monitor.rows) > 3 and monitor.overhead < 0.06
+    assert len(monitor.rows) > 3 and 0.03 < monitor.overhead <= 0.05
 
 
 def test_it_is_a_callback_of_minimize(x64):

@@ -8,6 +8,7 @@ import optax
 import pytest
 from scipy.optimize import brentq
 
+from conformance.checks import compilations
 from fallline import optimizer
 from fallline.core.errors import InputError
 from fallline.inference import langevin, niw_meta
@@ -111,9 +112,9 @@ def test_sgld_learns_the_law_of_a_stream_of_tasks_and_warns_if_it_diverges(x32):
 
     prior = trained(0.003)
     np.testing.assert_allclose([prior.x, prior.spread], [1, 0.24**0.5], atol=0.05)
-    with pytest.warns(UserWarning, match="diverged"):
+    with pytest.warns(UserWarning, match="diverged"), compilations() as compiled:
         lost = trained(1e6)
-    assert np.isfinite(lost.spread) and lost.run.compile_seconds < 0.2 * prior.run.compile_seconds
+    assert np.isfinite(lost.spread) and not compiled
 
 
 @pytest.mark.parametrize("form", ["diagonal", "full"])

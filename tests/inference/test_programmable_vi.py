@@ -17,6 +17,7 @@ from numpyro.infer.autoguide import AutoNormal
 from scipy.special import expit
 from scipy.stats import norm
 
+from conformance.checks import compilations
 from fallline import optimizer
 from fallline.core.errors import InputError
 from fallline.inference import elbo, expectation, fit, iwelbo, marginal, p_wake, q_wake, strategy
@@ -191,7 +192,9 @@ def test_fit_finds_the_conjugate_posterior_resumes_and_compiles_once(tmp_path):
     assert found.params == pytest.approx({"loc": Y.sum() / 4, "scale": 0.5}, abs=0.1)
     assert found.estimate()[0] == pytest.approx(norm.logpdf(Y).sum() + Y.sum() ** 2 / 8 - np.log(2), abs=0.05)
     assert str(found).startswith("step limit")
-    assert fit(level, level_guide, pd.Series(Y + 1), key=1).run.compile_seconds < 0.05 * found.run.compile_seconds
+    with compilations() as compiled:
+        fit(level, level_guide, pd.Series(Y + 1), key=1)
+    assert not compiled
     early = fit(level, level_guide, Y, steps=1, checkpoint=tmp_path)
     assert fit(level, level_guide, Y, checkpoint=tmp_path).params == found.params
     drawn = np.asarray(early.sample(particles=50)["mean"])  # resampling mends a guide that has learnt nothing

@@ -116,6 +116,12 @@ def test_unbalanced_and_sampled(x64):
     np.testing.assert_allclose(sampled.value, whole.value, rtol=1e-3)
 
 
+def test_the_router_sends_each_token_to_its_best_expert_where_there_is_room():
+    best = np.arange(40) % 4
+    scores = 5 * np.eye(4)[best] + 0.1 * np.sin(np.arange(160.0)).reshape(40, 4)
+    np.testing.assert_array_equal(np.argmax(expert_router(scores).dense(), axis=1), best)
+
+
 def test_router():
     scores = RNG.normal(size=(40, 4)) + np.arange(4)
 

@@ -4,10 +4,10 @@ import jax
 import numpy as np
 
 from conformance.broken.descent import Descent, settings
-from conformance.checks import vmap_is_a_loop
+from conformance.checks import jit_and_vmap_change_nothing
 from conformance.instances import near_the_saddle, on, saddle
 
-CAUGHT_BY = vmap_is_a_loop
+CAUGHT_BY = jit_and_vmap_change_nothing
 
 
 class Mixes(Descent):
