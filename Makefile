@@ -1,69 +1,85 @@
-# Everything runs in .venv, which each target builds for itself. Needs Python 3.11+, pip, make and git.
+# Each target builds the virtual environment that it needs. Needs Python 3.11+, pip, make and git.
 #   make PYTHON=python3.12 test     another Python for the virtual environment
-#   make JOBS=8 test                more test processes (for some of its time a test waits)
+#   make JOBS=8 test                more test processes
 
 PYTHON ?= python3
-JOBS   ?= 3
+JOBS   ?= 2
+# The Pythons of `make release-check`: a version, or the path of an interpreter.
+OLDEST ?= 3.11
+NEWEST ?= 3.13
 
 BIN    := .venv/bin
+SHELL  := /bin/bash
 # A Ctrl-C in the middle of an installation must not leave a stamp behind.
 .DELETE_ON_ERROR:
-.PHONY: help demo test test-all test-torch claims lint types contracts check docs bench clean
+.PHONY: help demo test test-slow test-all test-torch check lint types contracts docs bench clean \
+        release-check docs-executed claims test-oldest test-newest
 .DEFAULT_GOAL := help
 
 help:  ## This list
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):[^#]*## /  make \1\t/' | expand -t 20
+	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):[^#]*## /  make \1\t/' | expand -t 22
 
 # ---- the virtual environment ------------------------------------------------------------------
 
-.venv/dev.stamp: pyproject.toml constraints.txt
+$(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || \
 	    { echo "fallline needs Python 3.11 or newer; '$(PYTHON)' is $$($(PYTHON) --version 2>&1). Try: make PYTHON=python3.11 $(MAKECMDGOALS)" >&2; exit 1; }
-	@test -x $(BIN)/python || { echo "==> new virtual environment in .venv ($$($(PYTHON) --version))"; $(PYTHON) -m venv .venv; }
-	@echo "==> installing fallline and its tools (some hundred MB the first time)"
-	@$(call INSTALL,dev)
+	@echo "==> new virtual environment in .venv ($$($(PYTHON) --version))"
+	@$(PYTHON) -m venv .venv
+
+.venv/library.stamp: pyproject.toml constraints.txt | $(BIN)/python
+	@echo "==> installing fallline"
+	@$(call INSTALL,-e .)
+	@touch $@
+
+.venv/dev.stamp: pyproject.toml constraints.txt | $(BIN)/python
+	@echo "==> installing fallline, its extras and the tools for testing (about 2 GB)"
+	@$(call INSTALL,-e ".[dev]")
 	@touch $@
 
 .venv/docs.stamp: .venv/dev.stamp
 	@echo "==> installing what the documentation needs"
-	@$(call INSTALL,docs)
+	@$(call INSTALL,-e ".[docs]")
 	@touch $@
 
 .venv/torch.stamp: .venv/dev.stamp
-	@echo "==> installing PyTorch (some gigabytes, unless pip finds a build without CUDA)"
-	@$(BIN)/python -m pip install --disable-pip-version-check --no-input --quiet -c constraints.txt torch==2.13.0
+	@echo "==> installing PyTorch (several GB, unless pip finds a build without CUDA)"
+	@$(call INSTALL,torch==2.13.0)
 	@touch $@
 
-# One line for each package that is fetched; pip's own words go to .venv/install.log.
+.venv/bench.stamp: .venv/torch.stamp
+	@echo "==> installing the libraries that the benchmarks compare with"
+	@$(BIN)/uv pip install --python $(BIN)/python --group benchmarks
+	@touch $@
+
+# One line for each package that is fetched; pip's own output goes to .venv/install.log.
 define INSTALL
 set -o pipefail; $(BIN)/python -m pip install --disable-pip-version-check --no-input --progress-bar off \
-    -c constraints.txt -e ".[$(1)]" 2>&1 | tee .venv/install.log \
+    -c constraints.txt $(1) 2>&1 | tee .venv/install.log \
   | sed -nuE -e 's/^ *(Downloading|Using cached) (.*\/)?([A-Za-z0-9_.]+-[0-9][^-]*)[^ ]*\.(whl|tar\.gz)( \(.*\))?$$/    \3\5/p' \
              -e 's/^Installing collected packages:.*/==> unpacking (a minute or two)/p' \
-  || { tail -n 20 .venv/install.log >&2; echo "The installation failed; all of it is in .venv/install.log" >&2; exit 1; }
+  || { tail -n 20 .venv/install.log >&2; echo "The installation failed; see .venv/install.log" >&2; exit 1; }
 endef
-SHELL := /bin/bash
 
 # ---- what a newcomer runs ---------------------------------------------------------------------
 
-demo: .venv/dev.stamp  ## Is it a minimum? The main job on real data; leaves a report in demo-report/
-	@$(BIN)/python examples/is_it_a_minimum.py
+demo: .venv/library.stamp  ## The default solver and a fit with standard errors; writes a report to demo-report/
+	@$(BIN)/python examples/demo.py
 
-# XLA's older emitters compile a fifth faster, and compiling is most of what the tests do.
-PYTEST := XLA_FLAGS=--xla_cpu_use_fusion_emitters=false JAX_ENABLE_X64=0 OPENBLAS_NUM_THREADS=1 \
-    $(BIN)/python -m pytest -n $(JOBS) --dist worksteal --durations=10
+PYTEST := -m pytest -n $(JOBS) --dist worksteal --durations=10
+FAST   := -m "not slow and not release"
 
-test: .venv/dev.stamp  ## The tests of all that changed since they last passed; adds these to tests/passed.json
-	@$(PYTEST) --changed --record
+test: .venv/dev.stamp  ## The fast tests: known answers of every method, the solver, certificates, files and the CLI
+	@$(BIN)/python $(PYTEST) $(FAST)
 
-test-all: .venv/dev.stamp  ## All tests
-	@$(PYTEST) --record
+test-slow: .venv/torch.stamp  ## The other tests: conformance, several processes, PyTorch
+	@$(BIN)/python $(PYTEST) -m "slow and not release"
 
-claims: .venv/dev.stamp  ## The claims of all methods at the scale smoke; `make test` runs those that changed
-	@ALL_CLAIMS=1 OPENBLAS_NUM_THREADS=1 $(BIN)/python -m pytest -n $(JOBS) --durations=10 tests/conformance/test_methods.py -k smoke
+test-all: .venv/torch.stamp  ## Both
+	@$(BIN)/python $(PYTEST)
 
-test-torch: .venv/torch.stamp  ## The tests that need PyTorch, which CI does not install
-	@OPENBLAS_NUM_THREADS=1 $(BIN)/python -m pytest tests/compat/test_torch.py
+test-torch: .venv/torch.stamp  ## Only the tests that need PyTorch
+	@$(BIN)/python -m pytest tests/compat/test_torch.py
 
 # ---- what must hold before a change lands -----------------------------------------------------
 
@@ -76,20 +92,45 @@ lint: .venv/dev.stamp  ## Ruff: rules and layout
 types: .venv/dev.stamp  ## basedpyright
 	@$(BIN)/basedpyright --pythonpath $(BIN)/python
 
-contracts: .venv/dev.stamp  ## import-linter: who may import whom
+contracts: .venv/dev.stamp  ## import-linter: which layer may import which
 	@$(BIN)/lint-imports --no-logo
 
-# Pages that did not change are not read again: after a warning all are, or the next run would not see it.
-# `make CHANGED=1 docs` runs the cells only of pages that changed since they last ran, as tests/passed.json says.
-docs: export CHANGED := $(CHANGED)
-docs: .venv/docs.stamp  ## The documentation, into docs/_build/html; warnings are errors
-	@env -u MPLBACKEND $(BIN)/python -m sphinx -q -j $(JOBS) -W --keep-going -d docs/_build/doctrees docs docs/_build/html || \
-	    { rm -rf docs/_build/doctrees; exit 1; }
-	@cd tests && ../$(BIN)/python -c "import unchanged; unchanged.record_pages()"
+# Sphinx does not read unchanged pages again. After a warning it must, or the next build would not see the warning.
+define SPHINX
+env -u MPLBACKEND $(BIN)/python -m sphinx -q -j $(JOBS) -W --keep-going -D nb_execution_mode=$(1) \
+    -d docs/_build/doctrees docs docs/_build/html || { rm -rf docs/_build/doctrees; exit 1; }
+endef
+
+docs: .venv/docs.stamp  ## The documentation, without running its examples, into docs/_build/html
+	@$(call SPHINX,off)
 	@echo "docs/_build/html/index.html"
 
-bench: .venv/dev.stamp  ## The benchmarks, one file after the other
-	@set -e; for file in benchmarks/*.py; do echo "==> $$file"; $(BIN)/python "$$file"; done
+# ---- what must hold before a release ----------------------------------------------------------
+
+release-check: docs-executed claims test-oldest test-newest  ## The four targets below; about two hours on two cores
+
+docs-executed: .venv/docs.stamp  ## The documentation with the outputs of its examples
+	@$(call SPHINX,cache)
+	@echo "docs/_build/html/index.html"
+
+claims: .venv/torch.stamp  ## The tests marked `release`: every claim at the scale smoke, and the docs' code blocks
+	@$(BIN)/python $(PYTEST) -m release
+
+# The fast tests in a new environment: its name, its Python, and how versions are chosen.
+define WITH_VERSIONS
+$(BIN)/uv venv --quiet --clear --python $(2) .venv/$(1) \
+  && $(BIN)/uv pip install --quiet --python .venv/$(1) --resolution $(3) -e ".[test]" \
+  && .venv/$(1)/bin/python $(PYTEST) $(FAST)
+endef
+
+test-oldest: .venv/dev.stamp  ## The fast tests with the oldest versions that pyproject.toml allows
+	@$(call WITH_VERSIONS,oldest,$(OLDEST),lowest-direct)
+
+test-newest: .venv/dev.stamp  ## The fast tests with the newest versions, as `pip install .` takes them
+	@$(call WITH_VERSIONS,newest,$(NEWEST),highest)
+
+bench: .venv/bench.stamp  ## The benchmarks, one after the other; results go to benchmarks/results/
+	@$(BIN)/python -m benchmarks
 
 clean:  ## Remove everything that was built, the virtual environment too
 	@rm -rf .venv build dist demo-report docs/_build docs/methods docs/jupyter_execute .pytest_cache .ruff_cache .hypothesis .import_linter_cache

@@ -1,13 +1,11 @@
 """Sphinx: pages in Markdown by MyST-NB, the interface from docstrings, the methods from the catalog."""
 
-import os
 import re
 import sys
 from pathlib import Path
 
 import docutils.utils
 from docutils import nodes
-from jupyter_cache import get_cache
 from myst_parser.parsers.sphinx_ import MystParser
 from sphinx.addnodes import pending_xref
 from sphinx.util.docutils import SphinxDirective
@@ -15,9 +13,7 @@ from sphinx.util.docutils import SphinxDirective
 import fallline
 
 sys.path.insert(0, str(Path(__file__).parent))
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 import pages
-import unchanged
 
 project = "fallline"
 author = "The fallline developers"
@@ -36,9 +32,6 @@ myst_enable_extensions = ["deflist"]  # no dollars: formulas are Unicode, as in 
 myst_heading_anchors = 3
 nb_execution_mode = "cache"  # in docs/_build
 nb_execution_raise_on_error = True
-PAGES_THAT_RAN = unchanged.pages_that_ran()
-if os.environ.get("CHANGED"):  # these are shown without their outputs
-    nb_execution_excludepatterns = PAGES_THAT_RAN
 nb_execution_timeout = 300  # a cell starts processes, and machines may be busy
 bibtex_bibfiles = ["references.bib"]
 
@@ -102,22 +95,9 @@ def fill(app, docname, source):
 
 
 def refilled(app, env, added, changed, removed):
-    """The pages in which something else is to be drawn than when Sphinx read them last, and whose cells are to run."""
+    """The pages in which something else is to be drawn than when Sphinx read them last."""
     texts = {name: Path(env.doc2path(name)).read_text("utf-8") for name in env.metadata.keys() - removed}
-    return [
-        name
-        for name, text in texts.items()
-        if pages.filled(text) != env.metadata[name].get("filled")
-        or ("{code-cell}" in text and f"{name}.md" not in PAGES_THAT_RAN)
-    ]
-
-
-def forget_outputs(app):
-    """Drop the kept outputs of pages whose cells, or what these use, have changed."""
-    kept = get_cache(str(Path(app.outdir).parent / ".jupyter_cache"))
-    for record in kept.list_cache_records():
-        if Path(record.uri).name not in PAGES_THAT_RAN:
-            kept.remove_cache(record.pk)
+    return [name for name, text in texts.items() if pages.filled(text) != env.metadata[name].get("filled")]
 
 
 def is_skipped(app, what, name, obj, skip, options):
@@ -128,7 +108,6 @@ def is_skipped(app, what, name, obj, skip, options):
 def setup(app):
     app.add_directive("markdown", Markdown)
     app.connect("builder-inited", lambda app: pages.write_methods())
-    app.connect("builder-inited", forget_outputs)
     app.connect("env-get-outdated", refilled)
     app.connect("source-read", fill)
     app.connect("autodoc-process-docstring", as_markdown)

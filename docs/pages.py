@@ -281,10 +281,8 @@ def described(module, names):
 
 
 def changelog():
-    """`CHANGELOG.md`, with the files of `changes` in the place of the line that names them."""
-    newest = "".join(file.read_text("utf-8") for file in sorted(ROOT.glob("changes/*.md")))
-    for line in (ROOT / "CHANGELOG.md").read_text("utf-8").splitlines(keepends=True):
-        yield newest if "(changes)" in line else line
+    """The changelog."""
+    yield (ROOT / "CHANGELOG.md").read_text("utf-8")
 
 
 def filled(text):

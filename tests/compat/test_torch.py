@@ -1,4 +1,4 @@
-"""PyTorch's front door: a linear autoencoder, whose saddles are known. `make test-torch` installs PyTorch for it."""
+"""PyTorch's front door: a linear autoencoder, whose saddles are known. `make test-slow` installs PyTorch for it."""
 
 import numpy as np
 import pytest
