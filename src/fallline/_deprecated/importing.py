@@ -12,6 +12,7 @@ from typing import Any
 from .moved_modules import MOVED_MODULES, REMOVED_PACKAGES
 from .patching import PATCHED_MODULES, patch
 from .places import RENAMED, ROOT, absolute, current, current_module, load, warn
+from .renamed import REPLACEMENTS
 
 _OLD_PATHS = {*MOVED_MODULES, *REMOVED_PACKAGES}
 _WITH_OLD_NAMES = {place.partition(":")[0] for place in RENAMED} | {path.rpartition(".")[0] for path in _OLD_PATHS}
@@ -115,7 +116,7 @@ def serve_old_names(module_name: str) -> None:
     def __getattr__(name: str) -> Any:
         place = f"{path}:{name}"
         if place in RENAMED:
-            warn(absolute(place), absolute(current(place)))
+            warn(absolute(place), REPLACEMENTS.get(current(place), absolute(current(place))))
             return load(place)
         if name in children and name not in vars(module).get("__all__", ()):
             return importlib.import_module(absolute(children[name]))

@@ -1,38 +1,27 @@
-"""Applying the tables of attributes and keywords to the functions and classes of a loaded module."""
+"""Applying the tables to the functions and classes of a loaded module."""
 
 import functools
 import inspect
-from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from operator import attrgetter
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any
 
-from .places import current, warn
-from .renamed import ATTRIBUTES, KEYWORDS
+from .call_forms import CALL_FORMS
+from .keywords import RENAMED_KEYWORDS, with_new_keywords
+from .moved_modules import SHADOWED_MODULES
+from .places import by_target, current, warn
+from .renamed import ATTRIBUTES
+from .subclasses import SUBCLASSES
 
-# By module, then by function or class: {old: new}.
-_Rows = dict[str, dict[str, dict[str, str]]]
 
-
-def _grouped(table: dict[str, str], separator: str) -> _Rows:
-    rows: _Rows = defaultdict(lambda: defaultdict(dict))
-    for key, new in table.items():
-        place, _, old = key.removesuffix(")").rpartition(separator)
+def _by_module(table: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
+    rows: dict[str, dict[str, Any]] = {}
+    for place, row in table.items():
         module, _, name = current(place).partition(":")
-        rows[module][name][old] = new
+        rows.setdefault(module, {})[name] = row
     return rows
-
-
-_ATTRIBUTES, _KEYWORDS = _grouped(ATTRIBUTES, "."), _grouped(KEYWORDS, "(")
-PATCHED_MODULES = {*_ATTRIBUTES, *_KEYWORDS}
-
-
-def patch(module: ModuleType, path: str) -> None:
-    for name, renames in _KEYWORDS.get(path, {}).items():
-        _wrap(module, name, functools.partial(_call_with_new_keywords, name, renames))
-    for name, renames in _ATTRIBUTES.get(path, {}).items():
-        _serve_attributes(getattr(module, name), renames)
 
 
 def _wrap(module: ModuleType, name: str, adapter: Callable[..., Any]) -> None:
@@ -52,26 +41,90 @@ def _wrap(module: ModuleType, name: str, adapter: Callable[..., Any]) -> None:
     setattr(owner, last, kind(wrapper) if kind else wrapper)
 
 
-def _call_with_new_keywords(
-    name: str, renames: dict[str, str], function: Callable[..., Any], /, *args: Any, **kwargs: Any
-) -> Any:
-    for old, new in renames.items():
-        if old in kwargs:
-            if new in kwargs:
-                raise TypeError(f"{name}() got both {new!r} and its deprecated name {old!r}")
-            warn(f"{name}({old}=...)", f"{name}({new}=...)")
-            kwargs[new] = kwargs.pop(old)
-    return function(*args, **kwargs)
+def _serve_keywords(module: ModuleType, name: str, renames: dict[str, str]) -> None:
+    def adapter(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        return function(*args, **with_new_keywords(name, renames, kwargs))
+
+    _wrap(module, name, adapter)
 
 
-def _serve_attributes(cls: Any, renames: dict[str, str]) -> None:
+def _serve_attributes(module: ModuleType, class_name: str, renames: dict[str, str]) -> None:
     """Through `__getattr__`, so that the old names are not in `dir` and a subclass may use them as its own."""
+    cls = getattr(module, class_name)
     otherwise = getattr(cls, "__getattr__", object.__getattribute__)
 
     def __getattr__(self: Any, name: str) -> Any:
-        if name not in renames:
-            return otherwise(self, name)
-        warn(f"{cls.__name__}.{name}", f"{cls.__name__}.{renames[name]}")
-        return attrgetter(renames[name])(self)
+        for new in renames[name].split(" or ") if name in renames else ():
+            with suppress(AttributeError):
+                value = attrgetter(new)(self)
+                warn(f"{class_name}.{name}", f"{class_name}.{new}")
+                return value
+        return otherwise(self, name)
 
     cls.__getattr__ = __getattr__
+
+
+def _serve_subclasses(module: ModuleType, name: str, adapter: Callable[[Any, Any], None]) -> None:
+    base = getattr(module, name)
+    own = vars(base).get("__init_subclass__")
+
+    def __init_subclass__(cls: Any, **kwargs: Any) -> None:
+        (own.__get__(None, cls) if own else super(base, cls).__init_subclass__)(**kwargs)
+        adapter(base, cls)
+
+    base.__init_subclass__ = classmethod(__init_subclass__)
+    defined = [base]
+    for cls in defined:
+        adapter(base, cls)
+        defined += [child for child in cls.__subclasses__() if child not in defined]
+
+
+class _FunctionAndModule:
+    """A function that also has the names of its module, for programs in which this name was the module.
+
+    A plain function cannot warn when an attribute is read. This one passes for a function with `inspect` and `pickle`.
+    """
+
+    def __init__(self, function: Callable[..., Any], module: ModuleType) -> None:
+        functools.update_wrapper(self, function)
+        self._function, self._module = function, module
+
+    @property
+    def __class__(self) -> type:  # pyright: ignore[reportIncompatibleMethodOverride]
+        return FunctionType
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        return self._function(*args, **kwargs)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_") or not hasattr(self._module, name):
+            return getattr(self._function, name)
+        warn(f"{self._function.__name__} as a module", f"`from {self._module.__name__} import {name}`")
+        return getattr(self._module, name)
+
+    def __reduce__(self) -> str:
+        return self._function.__qualname__
+
+    def __repr__(self) -> str:
+        return repr(self._function)
+
+
+def _serve_module_names(module: ModuleType, name: str, _: None) -> None:
+    setattr(module, name, _FunctionAndModule(getattr(module, name), module))
+
+
+# In the order of application: a later wrapper is called first.
+_PATCHES: list[tuple[Callable[[ModuleType, str, Any], None], dict[str, dict[str, Any]]]] = [
+    (_wrap, _by_module(CALL_FORMS)),
+    (_serve_keywords, RENAMED_KEYWORDS),
+    (_serve_attributes, by_target(ATTRIBUTES, ".")),
+    (_serve_subclasses, _by_module(SUBCLASSES)),
+    (_serve_module_names, _by_module({f"{path}:{path.rpartition('.')[2]}": None for path in SHADOWED_MODULES})),
+]
+PATCHED_MODULES = {module for _, rows in _PATCHES for module in rows}
+
+
+def patch(module: ModuleType, path: str) -> None:
+    for apply, rows in _PATCHES:
+        for name, row in rows.get(path, {}).items():
+            apply(module, name, row)

@@ -11,6 +11,7 @@ from .moved_modules import MOVED_MODULES
 from .renamed import NAMES
 
 ROOT = "fallline"
+_NOT_THE_USERS = {ROOT, "equinox", "jax", "optax", "abc", "contextlib", "dataclasses", "importlib"}
 
 
 def absolute(place: str) -> str:
@@ -48,9 +49,9 @@ def load(place: str) -> Any:
 
 
 def warn(old: str, new: str) -> None:
-    """Warns at the first caller outside this package, the import system and Equinox's constructors."""
+    """Warns at the first caller outside the library and the packages through which it is called."""
     frame: FrameType = sys._getframe()  # pyright: ignore[reportPrivateUsage]
-    while frame.f_back and frame.f_globals.get("__name__", "").startswith((__package__ or "", "importlib", "equinox.")):
+    while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in _NOT_THE_USERS:
         frame = frame.f_back
     warnings.warn_explicit(
         f"{old} is deprecated; use {new}",
@@ -60,3 +61,13 @@ def warn(old: str, new: str) -> None:
         module=frame.f_globals.get("__name__", "<string>"),
         registry=frame.f_globals.setdefault("__warningregistry__", {}),
     )
+
+
+def by_target(table: dict[str, str], separator: str) -> dict[str, dict[str, dict[str, str]]]:
+    """The rows `"module:name<separator>old": "new"` as `{module: {name: {old: new}}}`, under today's names."""
+    rows: dict[str, dict[str, dict[str, str]]] = {}
+    for key, new in table.items():
+        place, _, old = key.removesuffix(")").rpartition(separator)
+        module, _, name = current(place).partition(":")
+        rows.setdefault(module, {}).setdefault(name, {})[old] = new
+    return rows

@@ -92,8 +92,11 @@ NAMES: dict[str, str] = {
     ":topk_sparsified": "distributed:topk_sparsified",
     ":transformed_loss": "inference:transformed_loss",
     ":tree_transform": "inference:tree_transform",
+    "clustering.k_means:look": "parts.k_means:evaluate_centers",
+    "core.chunk:Numbers": "core.chunk:Settings",
     "core.chunk:Pace": "core.pacing:Pace",
     "core.chunk:pace_of": "core.pacing:pace_of",
+    "core.extra:EXTRA": "core.extra_arguments:EXTRA_ARGUMENTS",
     "core.loop:minimize": "core.loop:run",
     "core.problem:TracedFiniteSum": "core.binding:TracedFiniteSum",
     "core.problem:TracedObjective": "core.binding:TracedObjective",
@@ -101,21 +104,42 @@ NAMES: dict[str, str] = {
     "core.problem:check_needs": "core.binding:check_needs",
     "core.trees:check_no_nan": "core.inputs:check_no_nan",
     "core.trees:split": "core.inputs:split",
+    "descent.rapgrad:Look": "descent.rapgrad:Center",
+    "descent.target_surrogate:look": "descent.target_surrogate:evaluate_targets",
     "landscape.spectrum:with_problem": "core.compiling:with_problem",
+    "parts.linalg:dense": "_deprecated.removed:dense",
     "recovery.operators:Entries": "recovery.operators.entries:Entries",
     "recovery.operators:check_once": "recovery.operators.entries:check_once",
+    "recovery.robust_pca:RobustPCASolver": "recovery.low_rank.robust_pca:TrimmedGradient",
+    "recovery.robust_pca:RobustPCAState": "recovery.low_rank.robust_pca:TrimmedGradientState",
 }
 
-# "module:Class.old": "new", an attribute or method of the instance. The new one may be dotted.
+# What to use in place of a name that only `removed.py` still defines.
+REPLACEMENTS: dict[str, str] = {
+    "_deprecated.removed:dense": "jax.jacfwd(product)(jnp.zeros(n, dtype))",
+}
+
+# "module:Class.old": "new", an attribute or method of the instance. The new one may be dotted;
+# "a or b" is the first that exists.
 ATTRIBUTES: dict[str, str] = {
     "core.optimizer:Optimizer.extra": "extra_arguments",
     "core.setup:Setup.numbers": "settings",
+    "descent.rapgrad_rapdual:ProximalState.component_calls": "calls.component or calls.block",
+    "descent.target_surrogate:TargetState.target_gradients": "calls.target_gradient",
     "descent.target_surrogate:TargetSurrogate.eta": "step_size",
 }
 
-# "module:function(old)": "new". `Class(old)` is for the constructor, `Class.method(old)` for a method.
+# "module:function(old)": "new". `Class(old)` is for the constructor, `Class.method(old)` for a method. The
+# module is the one that defines it.
 KEYWORDS: dict[str, str] = {
-    "core.calls:Calls.cost(weights)": "prices",
     "descent.adadagrad:adadagrad(learning_rate)": "step_size",
+    "descent.last_iterate:last_iterate(eta)": "learning_rate",
+    "descent.last_iterate:last_iterate_schedule(eta)": "learning_rate",
     "descent.target_surrogate:target_surrogate(eta)": "step_size",
+}
+
+# Solvers by the names that `--with` took for them.
+SOLVER_NAMES: dict[str, str] = {
+    "robust-pca": "trimmed-gradient",
+    "subgm-robust-recovery": "subgradient",
 }

@@ -158,7 +158,8 @@ def _check_record(setup: Setup) -> None:
     if set(setup.plan.record) <= measures:
         return
     state = state_shapes(setup)
-    scalars = {name for name, leaf in vars(state).items() if getattr(leaf, "shape", None) == ()}
+    names = (*vars(state), *setup.plan.record)
+    scalars = {name for name in names if getattr(getattr(state, name, None), "shape", None) == ()}
     known = measures | scalars - {"done"} | {f"calls.{oracle}" for oracle in state.calls.counts}
     for name in setup.plan.record:
         if name not in known:
