@@ -1,0 +1,218 @@
+"""Every module, exported name, signature and flag of each release is still there, under its own name or an alias.
+
+A failure here needs a row in `fallline/_deprecated`, never a change of the snapshots.
+"""
+
+import importlib
+import inspect
+from collections import defaultdict
+from functools import reduce
+from pathlib import Path
+
+import pytest
+
+import fallline as fl
+from fallline._deprecated.call_forms import CALL_FORMS
+from fallline._deprecated.keywords import RENAMED_KEYWORDS
+from fallline._deprecated.moved_modules import MOVED_MODULES
+from fallline._deprecated.places import absolute, current, current_module
+from fallline._deprecated.renamed import ATTRIBUTES, NAMES
+
+pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated; use :DeprecationWarning")
+
+# Parts of the loop and of its files that modules exported for each other. No documentation has named them.
+INTERNAL = {
+    "core.checkpoint:digest",
+    "core.chunk:COUNTED",
+    "core.chunk:MEASURED",
+    "core.chunk:Point",
+    "core.chunk:compile_together",
+    "distributed.processes:BEAT_SECONDS",
+}
+
+# Signatures that an adapter serves, so that `inspect` does not show them. `test_programs.py` calls each.
+ADAPTED = {
+    "1e5e96e": {
+        ":Calls",
+        ":Calls.cost",
+        ":Progress",
+        ":Solution",
+        ":last_iterate",
+        ":last_iterate_schedule",
+        ":robust_pca",
+        ":subgm_robust_recovery",
+        "problems:coded_diffraction",
+        "problems:missing_entries",
+    },
+}
+
+# Results with a field inserted among the optional ones: their constructors hold by keyword only.
+BY_KEYWORD = {"1e5e96e": {":Certificate"}}
+
+
+def read_snapshots():
+    """The lines by release and subpackage, and the commands."""
+    lines, commands = defaultdict(list), []
+    for file in sorted(Path(__file__).with_name("interfaces").glob("*.txt")):
+        for line in file.read_text("utf-8").splitlines():
+            kind, _, rest = line.partition(" ")
+            if kind == "command":
+                commands.append(pytest.param(rest, id=f"{file.stem}-{rest.partition(':')[0]}"))
+            else:
+                lines[file.stem, rest.partition(":")[0].partition(".")[0]].append((kind, rest))
+    return lines, commands
+
+
+LINES, COMMANDS = read_snapshots()
+
+
+def find(place):
+    """As a program of the release finds it, without the help of the tables."""
+    path, _, name = place.partition(":")
+    return reduce(getattr, name.split("."), importlib.import_module(absolute(path)))
+
+
+def defined_at(thing):
+    return thing.__module__.removeprefix("fallline."), thing.__qualname__
+
+
+def check_module(release, line):
+    path, _, names = line.partition(":")
+    module = importlib.import_module(absolute(path))
+    return [f"{name} is gone" for name in names.split() if not (hasattr(module, name) or f"{path}:{name}" in INTERNAL)]
+
+
+def check_bases(release, line):
+    place, bases = line.split(": ")
+    return [f"it is no {base}" for base in bases.split() if not issubclass(find(place), find(base))]
+
+
+def old_attributes(cls):
+    places = {":".join(defined_at(parent)) for parent in cls.__mro__}
+    rows = ((*old.rsplit(".", 1), new) for old, new in ATTRIBUTES.items())
+    return {name: new for place, name, new in rows if current(place) in places}
+
+
+def check_members(release, line):
+    place, names = line.split(": ")
+    cls = find(place)
+    members = {*dir(cls), *(name for parent in cls.__mro__ for name in inspect.get_annotations(parent))}
+    members |= {old for old, new in old_attributes(cls).items() if new.partition(".")[0] in members}
+    members |= set(fl.Calls().counts) if cls is fl.Calls else set()
+    return [f"{name} is gone" for name in names.split() if name not in members]
+
+
+def find_callable(place):
+    owner, dot, method = place.partition(":")[2].partition(".")
+    if dot:
+        cls = find(f"{place.partition(':')[0]}:{owner}")
+        return getattr(cls, old_attributes(cls).get(method, method))
+    return find(place)
+
+
+def incompatibilities(old, new, renames, by_keyword=False):
+    """Why a call that fits the signature `old` may not fit `new`."""
+    kinds = {p.kind for p in new.parameters.values()}
+    positional = [p.name for p in new.parameters.values() if p.kind <= p.POSITIONAL_OR_KEYWORD]
+    found, always_given = [], set()
+    for position, p in enumerate(old.parameters.values()):
+        name = renames.get(p.name, p.name)
+        if p.kind in (p.VAR_POSITIONAL, p.VAR_KEYWORD):
+            found += [] if p.kind in kinds else [f"{p} is gone"]
+            continue
+        if p.kind is p.POSITIONAL_ONLY or p.name == "self":
+            name = positional[position] if position < len(positional) else name
+        elif name not in new.parameters and p.VAR_KEYWORD not in kinds:
+            found.append(f"{p.name} is gone")
+        elif name in new.parameters and new.parameters[name].kind is p.POSITIONAL_ONLY:
+            found.append(f"{p.name} is no keyword")
+        if p.kind <= p.POSITIONAL_OR_KEYWORD and not by_keyword and positional[position : position + 1] != [name]:
+            found.append(f"{p.name} is not at position {position}")
+        if p.default is p.empty:
+            always_given.add(name)
+    for p in new.parameters.values():
+        if p.default is p.empty and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD) and p.name not in always_given:
+            found.append(f"{p.name} is required")
+    return found
+
+
+def signature_of(parameters):
+    return inspect.signature(eval(f"lambda {parameters.replace('=', '=None')}: None"))
+
+
+def check_call(release, line):
+    place, _, parameters = line.removesuffix(")").partition("(")
+    thing = find_callable(place)
+    if place in ADAPTED.get(release, ()):
+        return [] if ":".join(defined_at(thing)) in map(current, CALL_FORMS) else ["it has no adapter"]
+    if place.endswith(".of_arrays") and parameters == "self, rebuild":  # adapted in every subclass of Problem
+        parameters = "self, x, rebuild"
+    module, name = defined_at(thing)
+    renames = RENAMED_KEYWORDS.get(module, {}).get(name, {})
+    by_keyword = place in BY_KEYWORD.get(release, ())
+    return incompatibilities(signature_of(parameters), inspect.signature(thing), renames, by_keyword)
+
+
+CHECKS = {"module": check_module, "bases": check_bases, "members": check_members, "call": check_call}
+
+
+@pytest.mark.parametrize(
+    ("release", "package"),
+    [pytest.param(*key, marks=[pytest.mark.slow] if key[1] == "claims" else []) for key in LINES],
+)
+def test_the_released_interface_holds(release, package):
+    broken = []
+    for kind, line in LINES[release, package]:
+        try:
+            reasons = CHECKS[kind](release, line)
+        except (ImportError, AttributeError) as error:
+            reasons = [str(error)]
+        broken += [f"{kind} {line.partition('(')[0].partition(': ')[0]}: {reason}" for reason in reasons]
+    assert not broken, "\n".join(broken)
+
+
+@pytest.mark.parametrize("line", COMMANDS)
+def test_the_released_flags_hold(line):
+    from fallline.cli.commands import app
+
+    command, _, released = line.partition(": ")
+    today = [name for argument in app[command].assemble_argument_collection() for name in argument.names]
+    assert {name for name in released.split() if name.startswith("-")} <= set(today)
+    positional = [name for name in released.split() if not name.startswith("-")]
+    assert [name for name in today if not name.startswith("-")][: len(positional)] == positional
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "expected"),
+    [
+        ("a, b=", "a, b=, c=, *, d=", []),
+        ("a, *, b=", "a, **options", []),
+        ("eta", "rate", []),
+        ("a, *, b=", "a", ["b is gone"]),
+        ("a, b=", "a, c=, b=", ["b is not at position 1"]),
+        ("a, b=", "a, *, b=", ["b is not at position 1"]),
+        ("a, b=", "a, b", ["b is required"]),
+        ("a", "a, *, b", ["b is required"]),
+        ("a", "a, /", ["a is no keyword"]),
+        ("**options", "a=", ["**options is gone"]),
+    ],
+)
+def test_the_comparison_of_signatures(old, new, expected):
+    assert incompatibilities(signature_of(old), signature_of(new), {"eta": "rate"}) == expected
+
+
+@pytest.mark.filterwarnings("error")
+def test_every_old_name_warns_and_is_todays_object():
+    for old in NAMES:
+        with pytest.warns(DeprecationWarning, match="is deprecated; use ") as caught:
+            thing = find(old)
+        assert {warning.filename for warning in caught} == {__file__}, old
+        assert thing is find(current(old)), old
+        path, _, name = old.partition(":")
+        assert name not in getattr(importlib.import_module(absolute(current_module(path))), "__all__", ()), old
+
+
+def test_no_old_path_hides_a_module():
+    source = Path(fl.__file__).parent
+    files = [source / f"{path.replace('.', '/')}{end}" for path in MOVED_MODULES for end in (".py", "/__init__.py")]
+    assert [file for file in files if file.exists()] == []
