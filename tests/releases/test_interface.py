@@ -204,12 +204,15 @@ def test_the_comparison_of_signatures(old, new, expected):
 @pytest.mark.filterwarnings("error")
 def test_every_old_name_warns_and_is_todays_object():
     for old in NAMES:
-        with pytest.warns(DeprecationWarning, match="is deprecated; use ") as caught:
-            thing = find(old)
-        assert {warning.filename for warning in caught} == {__file__}, old
-        assert thing is find(current(old)), old
         path, _, name = old.partition(":")
-        assert name not in getattr(importlib.import_module(absolute(current_module(path))), "__all__", ()), old
+        module = importlib.import_module(absolute(current_module(path)))
+        if name in vars(module):  # a module that still uses the name has imported it
+            assert vars(module)[name] is find(current(old)), old
+            continue
+        with pytest.warns(DeprecationWarning, match="is deprecated; use ") as caught:
+            assert getattr(module, name) is find(current(old)), old
+        assert {warning.filename for warning in caught} == {__file__}, old
+        assert name not in getattr(module, "__all__", ()), old
 
 
 def test_no_old_path_hides_a_module():

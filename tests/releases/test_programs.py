@@ -62,13 +62,17 @@ def test_a_pickle_with_an_old_module_path():
         assert pickle.loads(b"cfallline.parts.codecs\nTopK\n.") is fl.distributed.TopK
 
 
-def test_setting_a_constant_through_an_old_path(monkeypatch):
+def test_patching_through_an_old_path():
     from fallline.distributed import codecs
 
     with deprecated("use fallline.distributed.codecs"):
-        monkeypatch.setattr(fl.parts.codecs, "TopK", None)
-        assert codecs.TopK is None
-        monkeypatch.undo()
+        old = fl.parts.codecs
+        assert old.TopK is codecs.TopK
+    old.TopK = None
+    patched = codecs.TopK
+    del old.TopK
+    assert patched is None
+    assert codecs.TopK is fl.distributed.TopK
 
 
 @pytest.mark.slow
@@ -123,9 +127,11 @@ def test_last_iterate_with_the_kind_first():
         schedule = fl.descent.last_iterate_schedule("constant", 0.6, 4)
         update = fl.descent.last_iterate("linear", eta=0.8, steps=4)
         solver = fl.optimizer(fl.descent.last_iterate, kind="linear", eta=0.8, steps=4)
+        injected = optax.inject_hyperparams(fl.descent.last_iterate, static_args=("steps", "moment", "smoothness"))
+        injected = injected(kind="linear", eta=0.8, steps=4)
     x = jnp.ones(1)
     np.testing.assert_allclose(schedule(0), 0.3, rtol=1e-6)  # η / √T
-    for transformation in (update, solver.transformation()):
+    for transformation in (update, solver.transformation(), injected):
         np.testing.assert_allclose(transformation.update(x, transformation.init(x), x)[0], -0.4, rtol=1e-6)
 
 
@@ -224,15 +230,15 @@ def test_a_problem_with_of_arrays_of_one_argument():
     np.testing.assert_array_equal(solution.x, [2.0])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "options"), [("coded_diffraction", (None, "amplitude", 2)), ("missing_entries", (None, 2, 0.2, 0.1))]
 )
 def test_the_seed_of_a_problem_by_position(name, options):
     make = getattr(fl.problems, name)
-    with deprecated(f"{name}(..., seed=...)"):
-        old = make(*options, 3)
-    np.testing.assert_array_equal(old.problem.y, make(*options, seed=3).problem.y)
+    with deprecated(f"{name}(..., seed=...)"), pytest.raises(fl.InputError, match="^seed"):
+        make(*options, -1)
+    with pytest.raises(fl.InputError, match="^noise"):
+        make(*options, -1.0)
 
 
 def test_a_removed_function():
@@ -250,7 +256,7 @@ def test_a_claim_with_a_measurement_of_its_control():
             seeds=dict.fromkeys(Scale, 1),
             build=lambda scale: (2, []),
             measure=lambda instance, track: {"error": instance - 2},
-            judge=lambda numbers: [Check("error", numbers["error"], high=1)],
+            judge=lambda numbers: [Check("error", numbers["error"], "<=", 1)],
             control="no subtraction",
             measure_control=lambda instance, track: {"error": instance},
         )

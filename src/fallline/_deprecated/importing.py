@@ -37,7 +37,7 @@ class MovedModule(ModuleType):
         if name.startswith("__") and name != "__all__":  # tools that scan `sys.modules` ask for these
             raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
         value = getattr(self._target(), name)
-        if f"{current_module(path)}:{name}" not in RENAMED:  # which has its own warning
+        if name in vars(self._target()) or f"{current_module(path)}:{name}" not in RENAMED:  # or it has just warned
             _warn_moved(path)
         return value
 
@@ -45,7 +45,15 @@ class MovedModule(ModuleType):
         if name.startswith("__") or isinstance(value, MovedModule):
             super().__setattr__(name, value)
         else:
+            vars(self).setdefault("__replaced__", {}).setdefault(name, getattr(self._target(), name, None))
             setattr(self._target(), name, value)
+
+    def __delattr__(self, name: str) -> None:
+        """Undoes `__setattr__`: tools that patch a name which is not in `vars` delete it afterward."""
+        if name in (replaced := vars(self).get("__replaced__", {})):
+            setattr(self._target(), name, replaced.pop(name))
+        else:
+            super().__delattr__(name)
 
     def __dir__(self) -> list[str]:
         return dir(self._target())

@@ -24,7 +24,7 @@ def _by_module(table: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
     return rows
 
 
-def _wrap(module: ModuleType, name: str, adapter: Callable[..., Any]) -> None:
+def _wrap(module: ModuleType, name: str, adapter: Callable[..., Any]) -> Any:
     """Sends the calls of a function, constructor or method through `adapter(function, *args, **kwargs)`."""
     *parents, last = name.split(".")
     owner: Any = functools.reduce(getattr, parents, module)
@@ -39,13 +39,21 @@ def _wrap(module: ModuleType, name: str, adapter: Callable[..., Any]) -> None:
         return adapter(function, *args, **kwargs)
 
     setattr(owner, last, kind(wrapper) if kind else wrapper)
+    return wrapper
 
 
 def _serve_keywords(module: ModuleType, name: str, renames: dict[str, str]) -> None:
     def adapter(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         return function(*args, **with_new_keywords(name, renames, kwargs))
 
-    _wrap(module, name, adapter)
+    class Signature(inspect.Signature):
+        """Shows today's parameters and binds the old ones too, as `optax.inject_hyperparams` needs."""
+
+        def bind(self, /, *args: Any, **kwargs: Any) -> inspect.BoundArguments:
+            return super().bind(*args, **with_new_keywords(name, renames, kwargs))
+
+    wrapper = _wrap(module, name, adapter)
+    wrapper.__signature__ = Signature.from_callable(inspect.unwrap(wrapper))
 
 
 def _serve_attributes(module: ModuleType, class_name: str, renames: dict[str, str]) -> None:

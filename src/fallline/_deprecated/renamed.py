@@ -102,6 +102,8 @@ NAMES: dict[str, str] = {
     "core.problem:TracedObjective": "core.binding:TracedObjective",
     "core.problem:bind": "core.binding:bind",
     "core.problem:check_needs": "core.binding:check_needs",
+    "core.squares:Term": "core.tracing.sums_of_squares:Term",
+    "core.squares:squares": "core.tracing.sums_of_squares:squares",
     "core.trees:check_no_nan": "core.inputs:check_no_nan",
     "core.trees:split": "core.inputs:split",
     "descent.rapgrad:Look": "descent.rapgrad:Center",
