@@ -22,6 +22,7 @@ __all__ = [
     "FalllineError",
     "InputError",
     "RunError",
+    "check_callable",
     "check_choice",
     "check_count",
     "check_counts",
@@ -94,6 +95,12 @@ def check_flag(argument: str, value: Any) -> None:
     """Refuse anything but True and False."""
     if not isinstance(value, bool | np.bool_):
         raise InputError(argument, repr(value), "True or False")
+
+
+def check_callable(argument: str, value: Any) -> None:
+    """Refuse anything but a function."""
+    if not callable(value):
+        raise InputError(argument, repr(value), "a function")
 
 
 def check_positive(argument: str, value: Any) -> None:

@@ -22,6 +22,7 @@ __all__ = [
     "as_floats",
     "check_finite",
     "check_no_nan",
+    "check_numbers",
     "in_run_precision",
     "is_nnx_module",
     "is_nnx_optimizer",
@@ -120,6 +121,14 @@ def as_float64(argument: str, value: Any, expected: str, *, ndim: int | None = N
         place = np.argwhere(~np.isfinite(np.atleast_1d(array)))[0]
         raise InputError(argument, f"{np.atleast_1d(array)[*place]} at {place.tolist()}", "finite numbers")
     return array.astype(np.float64)
+
+
+def check_numbers(name: str, tree: PyTree) -> None:
+    """Refuse a pytree with a leaf that is no number or array of numbers, that is empty, or that has NaN."""
+    for leaf in jax.tree.leaves(tree):
+        if not eqx.is_array_like(leaf) or not np.size(leaf):
+            raise InputError(name, trees.describe(leaf), "numbers, or a pytree of arrays")
+    check_no_nan(name, tree)
 
 
 def check_no_nan(name: str, tree: PyTree) -> None:

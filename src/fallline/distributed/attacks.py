@@ -35,8 +35,8 @@ import numpy as np
 from jaxtyping import Array, Float
 
 from ..core import trees
-from ..core.errors import InputError, check_count, check_finite_number, check_nonnegative
-from ..core.inputs import check_finite
+from ..core.errors import InputError, check_count, check_finite_number, check_flag, check_nonnegative
+from ..core.inputs import check_finite, check_numbers
 
 __all__ = [
     "Attack",
@@ -72,6 +72,7 @@ class Attack(eqx.Module):
     beyond_tolerance: bool = eqx.field(static=True, kw_only=True, default=False)
 
     def __check_init__(self) -> None:
+        check_flag("beyond_tolerance", self.beyond_tolerance)
         check_count("byzantine", self.byzantine, 0)
 
     def check(self, size: int) -> None:
@@ -169,6 +170,8 @@ class SaddlePoint(Attack):
     stealth: Any = None
 
     def __check_init__(self) -> None:
+        check_numbers("saddle", self.saddle)
+        check_numbers("escape", self.escape)
         for name, number in (("strength", self.strength), ("stealth", self.stealth)):
             if number is not None:
                 check_nonnegative(name, number)

@@ -17,7 +17,7 @@ from jaxtyping import Array, Float, Int, PyTree
 
 from ..core import trees
 from ..core.calls import COST
-from ..core.errors import InputError, check_count
+from ..core.errors import InputError, check_count, check_finite_number, check_flag
 from ..core.inputs import as_arrays, as_floats
 from ..core.problem import Problem
 from .workers import Workers
@@ -68,6 +68,9 @@ class Sharded(Problem):
         exact: bool = False,
         lower_bound: float | None = None,
     ):
+        check_flag("exact", exact)
+        if lower_bound is not None:
+            check_finite_number("lower_bound", lower_bound)
         if not callable(loss):
             raise InputError("loss", type(loss).__name__, "a callable loss(x, batch) -> per-example losses")
         leaves = jax.tree.leaves(data := as_arrays(data))

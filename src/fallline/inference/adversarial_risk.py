@@ -53,6 +53,7 @@ from jaxtyping import Array, Float
 from ..core import trees
 from ..core.errors import (
     InputError,
+    check_callable,
     check_count,
     check_flag,
     check_fraction,
@@ -218,6 +219,7 @@ def transformed_loss(
 
     **Raises:** `InputError` for numbers out of range.
     """
+    check_callable("loss", loss)
     check_nonnegative("radius", radius)
     _check_norm(p)
 

@@ -161,6 +161,7 @@ def dynamical_stability(
     **Raises:** `InputError` for a step size that is not positive, a batch size outside 1 … n, data without examples or
     of two lengths, or outputs of another shape.
     """
+    check_flag("replacement", replacement)
     check_positive("step_size", step_size)
     n = _checked(predict, params, inputs, targets)
     if batch_size is not None:

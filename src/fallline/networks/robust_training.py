@@ -77,6 +77,8 @@ def adversarial(
     if not callable(loss):
         raise InputError("loss", repr(loss), "a function loss(model, x, y)")
     check_nonnegative("radius", radius)
+    if box is not None and not (isinstance(box, tuple | list) and len(box) == 2):
+        raise InputError("box", trees.describe(box), "(lower, upper), the limits of the inputs")
     # The attack refuses other arguments: now, not in the middle of a training.
     jax.eval_shape(lambda x: worst_inputs(jnp.ravel, x, radius, p, steps=steps, key=key), jnp.zeros((1, 1)))
 

@@ -167,7 +167,7 @@ class Box(_Projection):
             kinds = [np.asarray(leaf).dtype for leaf in jax.tree.leaves(bound) if not is_traced(leaf)]
             if not all(jnp.issubdtype(kind, jnp.floating) or jnp.issubdtype(kind, jnp.integer) for kind in kinds):
                 raise InputError(name, repr(bound), "real numbers")
-            inputs.check_no_nan(name, bound)
+            inputs.check_numbers(name, bound)
         if not is_traced((low, high)):
             like = high if _is_one(low) else low
             pairs = zip(*(jax.tree.leaves(_spread(n, b, like)) for n, b in (("low", low), ("high", high))), strict=True)
@@ -201,7 +201,7 @@ class Ball(_Projection):
 
     def __init__(self, radius: float, center: PyTree = None):
         check_positive("radius", radius)
-        inputs.check_no_nan("center", center)
+        inputs.check_numbers("center", center)
         self.radius, self.center = radius, center
 
     def project(self, v: PyTree) -> PyTree:

@@ -37,7 +37,7 @@ import jax.numpy as jnp
 from jaxtyping import Array, PyTree
 
 from ..core import trees
-from ..core.errors import InputError, check_choice, check_positive, is_traced
+from ..core.errors import InputError, check_choice, check_count, check_flag, check_positive, is_traced
 from ..core.setup import check_key
 from ..parts.linalg import leading_eigenpairs, leading_eigenvector, leading_svd
 from .losses import robust_radius, times
@@ -102,6 +102,9 @@ def start(name: str, *, alpha: float = 3.0, real: bool | None = None, steps: int
 
     **Raises:** `InputError` for an unknown name.
     """
+    if real is not None:
+        check_flag("real", real)
+    check_count("steps", steps, 1)
     check_choice("init", name, STARTS)
     check_positive("alpha", alpha)
 
@@ -192,6 +195,8 @@ def random(scale: float = 1.0, *, ratio: float = 1.0, real: bool | None = None) 
 
     **Raises:** `InputError` for numbers that are not positive.
     """
+    if real is not None:
+        check_flag("real", real)
     for name, number in {"scale": scale, "ratio": ratio}.items():
         if not is_traced(number):
             check_positive(name, number)

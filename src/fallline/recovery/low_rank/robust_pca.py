@@ -57,7 +57,7 @@ from jaxtyping import Array, Bool, Float
 
 from ...core import trees
 from ...core.errors import InputError, check_positive, is_traced
-from ...core.inputs import as_floats
+from ...core.inputs import as_floats, check_numbers
 from ...core.problem import Problem
 from ...core.setup import check_key
 from ...core.solver import GRADIENT, Solver, State, evaluate
@@ -110,6 +110,7 @@ class Trimmed(Loss):
     seen: Any
 
     def __init__(self, alpha: float, gamma: float = 1.5, seen: Any = 1.0):
+        check_numbers("seen", seen)
         check_positive("alpha", alpha)
         check_positive("gamma", gamma)
         if not is_traced((alpha, gamma)):

@@ -55,7 +55,7 @@ from jaxtyping import Array, Float, Int
 
 from ...core import trees
 from ...core.errors import InputError, check_count, check_positive, is_traced, warn
-from ...core.inputs import as_floats
+from ...core.inputs import as_floats, check_finite
 from ...core.setup import check_key
 from ...core.solver import GRADIENT, Solver, State, evaluate
 from ..losses import Intensity, square
@@ -131,6 +131,8 @@ def state_evolution(
     check_positive("step_size", step_size)
     check_count("steps", steps, 0)
     path = [(as_plain("alpha", alpha, np.float64), as_plain("beta", beta, np.float64))]
+    check_finite("alpha", path[0][0])
+    check_finite("beta", path[0][1])
     if path[0][0].shape != path[0][1].shape:
         raise InputError("beta", trees.describe(path[0][1]), f"the shape of alpha, {path[0][0].shape}")
     for _ in range(steps):
