@@ -4,6 +4,7 @@ import contextlib
 import copy
 import dataclasses
 import inspect
+import json
 import pickle
 import subprocess
 import sys
@@ -17,6 +18,7 @@ import optax
 import pytest
 
 import fallline as fl
+from fallline.cli import main
 from fallline.cli.target import choose_solver
 
 
@@ -270,3 +272,13 @@ def test_solvers_and_options_of_the_command():
         assert choose_solver("robust-pca", {"step_size": 0.25}, 0) == fl.recovery.trimmed_gradient(0.25)
         assert choose_solver("subgm_robust_recovery", {}, 0) == fl.recovery.subgradient()
         assert choose_solver("target-surrogate", {"eta": 0.25}, 0).step_size == 0.25
+
+
+def test_the_keys_of_show(capsys):
+    assert main(["show", "diffgrad", "--json"]) == 0
+    shown = json.loads(capsys.readouterr().out)
+    assert (shown["kind"], shown["room"]) == ("transformation", "descent")
+    assert "x ← x − α ξ m̂" in shown["update"]
+    assert "regret O(√T)" in shown["guarantee"]
+    assert "convex" in shown["assumptions"]
+    assert shown["departures"].startswith("Departures: none")

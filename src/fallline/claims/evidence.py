@@ -156,4 +156,5 @@ def _is_module(name: str) -> bool:
         parent = importlib.util.find_spec(package)
         if parent is None or parent.submodule_search_locations is None:
             return False
-    return importlib.util.find_spec(name) is not None
+    spec = importlib.util.find_spec(name)
+    return spec is not None and spec.origin is not None  # the old path of a moved module has no file

@@ -7,6 +7,7 @@ import inspect
 from collections.abc import Mapping
 from typing import Any
 
+from .._deprecated.json_keys import old_method_keys
 from ..claims.evidence import claims_of, committed, is_stale
 from ..claims.registry import Entry, catalog, entry
 from ..core.errors import InputError, check_choice
@@ -89,7 +90,7 @@ def show(name: str, /, *, bibtex: Flag = False, json: Flag = False) -> int:
     verdict, claims = _verdict(row, found), _claims(row, found)
     if json:
         more = {"description": row.description(), "source": str(row.source), "bibtex": row.source.bibtex()}
-        return print_json({**about, **more, **verdict, "claims": claims})
+        return print_json({**about, **more, **verdict, "claims": claims, **old_method_keys(row)})
     _print_table(about)
     for paragraph in row.description().split("\n\n"):
         has_lines = paragraph.startswith((" ", "|"))  # formulas and tables
