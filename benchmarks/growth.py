@@ -17,9 +17,9 @@ from typing import Any
 
 import jax
 import numpy as np
-from timing import report
 
 import fallline as fl
+from benchmarks.timing import report
 
 __all__ = ["Error", "Run", "grow"]
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import collections
-import json
 import statistics
 import subprocess
 import sys
@@ -12,6 +11,8 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+
+from benchmarks.recording import record
 
 
 def interleaved(
@@ -37,11 +38,11 @@ def interleaved(
 
 
 def report(title: str, rows: dict[str, Any], limit: str = "") -> None:
-    """Print one comparison for people, and one JSON line for machines."""
+    """Print one comparison, and record it."""
     print(f"\n{title}" + (f"   (goal: {limit})" if limit else ""))
     for name, value in rows.items():
         print(f"  {name:44s} {value:.4g}" if isinstance(value, float) else f"  {name:44s} {value}")
-    print(json.dumps({"benchmark": title, **rows}))
+    record(title, rows)
 
 
 def profile(title: str, run: Callable[[], Any], most: int = 8) -> None:
@@ -121,6 +122,4 @@ def compare(
         peer.close()
     least = {name: round(min(found), 4) for name, found in times.items()}
     first = next(iter(least.values()))
-    print(
-        json.dumps({"benchmark": title, **least, **{f"{name} / ours": round(least[name] / first, 2) for name in least}})
-    )
+    report(title, least | {f"{name} / ours": round(least[name] / first, 2) for name in least})

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 __all__ = ["Finding", "blocking_layer", "findings"]
 
 # ---- thresholds, with their sources ------------------------------------------------------------------
-# "measured": on planted faults, by `benchmarks/planted_faults.py`.
+# "measured": on planted faults, by `benchmarks/diagnosis/planted_faults.py`.
 DEAD = 0.9  # units of a layer that do not depend on the data (measured)
 KILLED = 0.4  # the same, in a training that goes on: too large steps did it (measured)
 GROWN = 2.0  # size of a dead layer's weights over that of new ones: it died in the training (measured)

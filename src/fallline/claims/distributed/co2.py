@@ -1,4 +1,4 @@
-"""CO2 on handwritten digits: what the delay costs, and when the penalty helps. `benchmarks/co2.py` has the clock.
+"""CO2 on handwritten digits: what the delay costs, and when the penalty helps. A benchmark has the clock.
 
 Thresholds that name a prototype come from a separate program, and were fixed before this code ran. The first run had
 pixels from 0 to 1, and CO2 was unstable there. After that look the pixels were centered; `raw-pixels` keeps the first

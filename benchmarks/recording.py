@@ -1,0 +1,45 @@
+"""The figures of a benchmark as `results/FOLDER/NAME.json`, with the command, the hardware and the versions."""
+
+from __future__ import annotations
+
+import datetime
+import json
+import os
+import platform
+import re
+import sys
+from pathlib import Path
+from typing import Any
+
+RESULTS = Path(__file__).parent / "results"
+
+_tables: dict[str, dict[str, Any]] = {}
+
+
+def hardware() -> dict[str, Any]:
+    """The processor, the cores that this process may use, and the memory."""
+    cpuinfo = Path("/proc/cpuinfo")
+    model = re.search(r"model name\s*: (.*)", cpuinfo.read_text()) if cpuinfo.exists() else None
+    return {
+        "processor": model[1] if model else platform.processor(),
+        "cores": len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count(),
+        "memory in GiB": round(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30),
+    }
+
+
+def record(title: str, rows: dict[str, Any]) -> None:
+    """Add a table to the results of the running benchmark. Its first table replaces those of earlier runs."""
+    from fallline.core.records import environment, plain  # a peer's environment has no fallline
+
+    script = Path(sys.argv[0]).resolve()
+    _tables[title] = plain(rows)
+    content = {
+        "command": f"python -m benchmarks.{script.parent.name}.{script.stem}",
+        "date": datetime.date.today().isoformat(),
+        "hardware": hardware(),
+        **environment(),
+        "tables": _tables,
+    }
+    file = RESULTS / script.parent.name / f"{script.stem}.json"
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_text(json.dumps(content, indent=1, ensure_ascii=False) + "\n", "utf-8")

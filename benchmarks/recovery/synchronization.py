@@ -1,0 +1,144 @@
+"""Phase synchronization against pymanopt, joint alignment against dense eigenvectors, and how both grow.
+
+Synchronization: 500 phases with noise 0.25 √n on every pair, in double precision and with one BLAS thread. Both sides
+begin at the projected leading eigenvector and end at the same objective to 1e-12: pymanopt with conjugate gradients on
+`ComplexCircle`, as it comes, whose tolerance is halved until it does, before the clock runs. Beside it the whole call,
+with the checks of the matrix, a start of its own and the proof, which pymanopt does not give.
+
+Alignment: 200 items with 10 labels at 1.5 times the information limit. The dense side makes L, 2000 × 2000, and its
+eigenvectors, which is only the start of the method.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from threadpoolctl import threadpool_limits
+
+from benchmarks.timing import interleaved, profile, report
+from fallline.recovery import joint_alignment, phase_synchronization, projected_power, unit_entries
+from fallline.recovery.synchronization.pairs import Rows
+
+TARGET = 1e-12  # of the objective, relative
+
+
+def phases(n: int, level: float = 0.25) -> np.ndarray:
+    rng = np.random.default_rng(0)
+    half = np.triu(rng.standard_normal((n, n)) + 1j * rng.standard_normal((n, n)), 1) * level * np.sqrt(n / 2)
+    z = np.exp(2j * np.pi * rng.random(n))
+    return np.outer(z, z.conj()) + half + half.conj().T
+
+
+def differences(n: int, m: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    rng = np.random.default_rng(0)
+    x, (i, j) = rng.integers(m, size=n), np.triu_indices(n, 1)
+    right = rng.random(len(i)) < 3 * np.sqrt(np.log(n) / (m * n))
+    return i, j, np.where(right, x[i] - x[j], rng.integers(m, size=len(i))) % m
+
+
+def pymanopt_run(matrix: np.ndarray, start: np.ndarray) -> Callable[[float], np.ndarray]:
+    import pymanopt
+    from pymanopt.manifolds import ComplexCircle
+    from pymanopt.optimizers import ConjugateGradient
+
+    manifold = ComplexCircle(len(matrix))
+
+    @pymanopt.function.numpy(manifold)
+    def cost(x):
+        return -np.real(np.vdot(x, matrix @ x))
+
+    @pymanopt.function.numpy(manifold)
+    def gradient(x):
+        return -2 * (matrix @ x)
+
+    problem = pymanopt.Problem(manifold, cost, euclidean_gradient=gradient)
+
+    def run(tolerance: float) -> np.ndarray:
+        optimizer = ConjugateGradient(min_gradient_norm=tolerance, min_step_size=0.0, verbosity=0)
+        return optimizer.run(problem, initial_point=start).point
+
+    return run
+
+
+def synchronization() -> None:
+    matrix = phases(500)
+    top = np.linalg.eigh(matrix)[1][:, -1]
+    start = top / np.abs(top)
+    product, x0 = Rows(matrix), jnp.asarray(start)[:, None]
+
+    def value(x: Any) -> float:
+        return float(np.real(np.vdot(x, matrix @ np.asarray(x))))
+
+    best = value(phase_synchronization(matrix).x)
+
+    def arrives(run: Callable[[float], Any]) -> float:
+        """The largest tolerance, of 1, 1/2, 1/4, …, with which a run comes to the best objective."""
+        tolerance = 1.0
+        while value(run(tolerance)) < best * (1 - TARGET) and tolerance > 1e-12:
+            tolerance /= 2
+        return tolerance
+
+    runs: dict[str, Callable[[float], Any]] = {
+        "the loop": lambda tolerance: projected_power(product, unit_entries, x0, tolerance=tolerance).x[:, 0]
+    }
+    try:
+        runs["pymanopt"] = pymanopt_run(matrix, start)
+    except ImportError:
+        print("pymanopt is not installed")
+    found = {name: arrives(run) for name, run in runs.items()}
+    timed = {name: lambda name=name: jax.block_until_ready(runs[name](found[name])) for name in runs}
+    seconds = interleaved({**timed, "whole call": lambda: phase_synchronization(matrix)}, rounds=31, pick=min)
+    rows: dict[str, Any] = {f"{name}, ms": 1e3 * spent for name, spent in seconds.items()}
+    if "pymanopt" in seconds:
+        rows["pymanopt over the loop"] = seconds["pymanopt"] / seconds["the loop"]
+        rows["pymanopt over the whole call"] = seconds["pymanopt"] / seconds["whole call"]
+    report("synchronization of 500 phases", rows, "pymanopt over the loop at least 4")
+    profile("the loop", timed["the loop"], 4)
+
+
+def dense_start(i: np.ndarray, j: np.ndarray, y: np.ndarray, n: int, m: int) -> np.ndarray:
+    big = np.zeros((n, m, n, m))
+    for a in range(m):
+        big[i, a, j, (a - y) % m] = big[j, (a - y) % m, i, a] = 1
+    return np.linalg.eigh(big.reshape(n * m, n * m))[1][:, -m:]
+
+
+def alignment() -> None:
+    pairs = differences(200, 10)
+    ours = interleaved({"fallline": lambda: joint_alignment(*pairs, 10)}, rounds=15)["fallline"]
+    dense = interleaved({"dense": lambda: dense_start(*pairs, 200, 10)}, rounds=1, warm=0)["dense"]
+    report("alignment of 200 items, 10 labels", {"fallline, s": ours, "dense eigenvectors, s": dense}, "at most 0.5 s")
+
+
+def growth() -> None:
+    families: dict[str, tuple[list[int], Callable[[int], Callable[[], Any]]]] = {
+        "synchronization": ([250, 500, 1000, 2000], lambda n: partial(phase_synchronization, phases(n))),
+        "alignment, 10 labels": ([100, 200, 400, 800], lambda n: partial(joint_alignment, *differences(n, 10), 10)),
+    }
+    for name, (sizes, make) in families.items():
+        seconds = []
+        for n in sizes:
+            run = make(n)
+            run()  # compiles
+            spent = []
+            for _ in range(3):
+                began = time.perf_counter()
+                run()
+                spent.append(time.perf_counter() - began)
+            seconds.append(min(spent))
+        rows = {f"n = {n}, ms": 1e3 * spent for n, spent in zip(sizes, seconds, strict=True)}
+        rows["exponent of the time"] = float(np.polyfit(np.log(sizes), np.log(seconds), 1)[0])
+        report(f"growth: {name}", rows, "reported")
+
+
+if __name__ == "__main__":
+    with jax.enable_x64(True), threadpool_limits(1):
+        synchronization()
+        alignment()
+        growth()

@@ -1,0 +1,115 @@
+"""34 CUTEst problems with equations: how many are solved, and in how many steps, beside IPOPT (`casadi`).
+
+Needs `pip install --no-deps sif2jax`. They are those of the list of Hong, Na, Mahoney and Kolar (2023) that the package
+has. All solvers have their defaults and exact second derivatives. One judge serves all: a problem is solved where the
+violation of the equations and the gradient along them are at most 1e-4. Names of problems may be given as arguments.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import sys
+import time
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.flatten_util import ravel_pytree
+
+import fallline as fl
+from benchmarks.solvers.cutest_problems import named
+from benchmarks.timing import report
+from fallline.constrained import Constrained, exact_augmented_lagrangian
+from fallline.solvers.equality_constraints import Equations
+
+NAMES = """HS6 BT5 BT9 HS28 BT10 HIMMELBA BT12 HS40 BT3 BT6 BT11 HS7 HS51 SINVALNE BOOTH HS52 HS47 HS48 HS50 HS77
+TRIGON1NE HS78 HS56 HELIXNE HS42 HS79 ORTHREGB GOTTFR HIMMELBE DENSCHNCNE DENSCHNFNE HIMMELBC INTEQNE BT2"""
+
+
+def with_ipopt(f, c, x0):
+    """The point where IPOPT ends, and its steps."""
+    import casadi as ca
+
+    class Traced(ca.Callback):
+        """A function of JAX, with the names and sparsities of what it takes and gives."""
+
+        def __init__(self, function, takes, gives):
+            super().__init__()
+            self.function, self.takes, self.gives = jax.jit(function), list(takes.items()), list(gives.items())
+            self.construct("traced")
+
+        get_n_in = lambda self: len(self.takes)  # noqa: E731
+        get_n_out = lambda self: len(self.gives)  # noqa: E731
+        get_name_in = lambda self, i: self.takes[i][0]  # noqa: E731
+        get_name_out = lambda self, i: self.gives[i][0]  # noqa: E731
+        get_sparsity_in = lambda self, i: self.takes[i][1]  # noqa: E731
+        get_sparsity_out = lambda self, i: self.gives[i][1]  # noqa: E731
+
+        def eval(self, given):
+            found = self.function(*(np.asarray(a, float).reshape(-1) for a in given))
+            return [ca.project(ca.DM(np.asarray(a)), shape) for a, (_, shape) in zip(found, self.gives, strict=True)]
+
+    def curvature(x, _, weight, multipliers):
+        return (jax.hessian(lambda x: weight[0] * f(x) + multipliers @ c(x))(x),)
+
+    n, m = len(x0), len(c(x0))
+    dense, point = ca.Sparsity.dense, {"x": ca.Sparsity.dense(n), "p": ca.Sparsity.dense(0, 1)}
+    value, rows = {"f": dense(1)}, {"g": dense(m)}
+    parts = {
+        "grad_f": Traced(lambda x, _: jax.value_and_grad(f)(x), point, value | {"slope": dense(n)}),
+        "jac_g": Traced(lambda x, _: (c(x), jax.jacobian(c)(x)), point, rows | {"jacobian": dense(m, n)}),
+        "hess_lag": Traced(
+            curvature, point | {"weight": dense(1), "multipliers": dense(m)}, {"hessian": ca.Sparsity.upper(n)}
+        ),
+    }
+    every = Traced(lambda x, _: (f(x), c(x)), point, value | rows)
+    quiet = {"ipopt.print_level": 0, "print_time": 0, "ipopt.sb": "yes", "no_nlp_grad": True}
+    solve = ca.nlpsol("solve", "ipopt", every, quiet | parts)
+    found = solve(x0=x0, lbg=0, ubg=0)
+    return np.asarray(found["x"], float).reshape(-1), int(solve.stats()["iter_count"])
+
+
+def main() -> None:
+    jax.config.update("jax_enable_x64", True)
+    jax.config.update("jax_disable_most_optimizations", True)  # steps count here, not seconds
+    solvers = {
+        "fallline's default": Equations(falls_back=True),
+        "exact_augmented_lagrangian": exact_augmented_lagrangian(),
+    }
+    peers = {"IPOPT": with_ipopt} if importlib.util.find_spec("casadi") else {}
+    if not peers:
+        print("left out: IPOPT needs the package casadi")
+    steps: dict[str, dict[str, float]] = {name: {} for name in (*solvers, *peers)}
+    for name in sys.argv[1:] or NAMES.split():
+        problem = named(name)
+        x0, rebuild = ravel_pytree(problem.y0)
+        x0 = jnp.asarray(x0, float)
+
+        def f(x, problem=problem, rebuild=rebuild):
+            return jnp.asarray(problem.objective(rebuild(x), problem.args), float)
+
+        def c(x, problem=problem, rebuild=rebuild):
+            return ravel_pytree(problem.constraint(rebuild(x))[0])[0]
+
+        ends = {}
+        for who, solver in solvers.items():
+            found = fl.minimize(Constrained(f, c), x0, solver, progress=False)
+            ends[who] = found.x, int(found.steps)
+        ends |= {who: run(f, c, x0) for who, run in peers.items()}
+        judge, line = jax.jit(lambda x, f=f, c=c: Constrained(f, c).measure(x)), []
+        for who, (x, taken) in ends.items():
+            seen = judge(x)
+            solved = max(seen["infeasibility"], seen["stationarity"]) <= 1e-4
+            steps[who][name] = taken if solved else np.inf
+            line.append(f"{taken if solved else 'not solved'} ({float(seen['value']):.6g})")
+        print(f"{name:12s}" + "".join(f"{words:>28s}" for words in line), flush=True)
+    rows = {}
+    for who, taken in steps.items():
+        rows[f"{who}: solved"] = int(np.sum(np.isfinite(list(taken.values()))))
+        rows[f"{who}: median of the steps"] = float(np.median(list(taken.values())))
+    report(f"{len(next(iter(steps.values())))} CUTEst problems with equations", rows, "as many as IPOPT, no more steps")
+    print(f"{time.process_time():.0f} s of CPU")
+
+
+if __name__ == "__main__":
+    main()
