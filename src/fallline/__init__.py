@@ -12,7 +12,7 @@ from . import _deprecated  # first: its import hook must see the modules below
 from .certification.certify import certify, escape
 from .core.calls import Calls
 from .core.certificate import Certificate, Verdict
-from .core.checkpoint import Checkpoint, CheckpointError
+from .core.checkpoint import Checkpoint, CheckpointError, read_checkpoint
 from .core.errors import FalllineError, InputError, RunError
 from .core.optimizer import optimizer
 from .core.oracles import Oracles
@@ -20,6 +20,7 @@ from .core.problem import EmpiricalRisk, FiniteSum, Objective, Problem
 from .core.progress import Progress
 from .core.residuals import Residuals
 from .core.sequence import sequence
+from .core.saved_run import SavedRun
 from .core.solution import Solution
 from .core.solver import Solver, State, evaluate
 from .core.status import Ending, Status
@@ -72,6 +73,7 @@ __all__ = [
     "Race",
     "Residuals",
     "RunError",
+    "SavedRun",
     "Solution",
     "Solver",
     "State",
@@ -89,6 +91,7 @@ __all__ = [
     "minimize",
     "optimizer",
     "race",
+    "read_checkpoint",
     "residual",
     "save",
     "sequence",

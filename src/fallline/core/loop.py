@@ -22,7 +22,7 @@ from jaxtyping import Array, PyTree
 
 from . import pacing, trees
 from .calls import Calls
-from .checkpoint import Checkpoint, Keeper, restore
+from .checkpoint import Checkpoint, Keeper
 from .chunk import (
     Carry,
     advance_program,
@@ -36,7 +36,6 @@ from .chunk import (
     has_aux,
     measure,
     state_measures,
-    traced_programs,
 )
 from .errors import InputError, check_flag
 from .history import History
@@ -46,12 +45,13 @@ from .memory import check_allocation
 from .problem import Problem
 from .progress import Bar, Progress, check_progress, compile_clock, interruptible, warn_if_uninterruptible
 from .records import in_words
+from .resume import Resumed
+from .run_identity import identify
 from .setup import Setup, prepare
 from .solution import Solution
 from .solver import Solver
 from .status import Ending, Status
 from .stopping import StoppingRule
-from .tracing.fingerprint import fingerprint
 from .tracing.program import Static
 
 __all__ = ["run"]
@@ -94,7 +94,7 @@ def run(
         return running.traced()
     setup.solver.check(setup.problem, setup.x)
     try:
-        kept = None if checkpoint is None else Keeper(Checkpoint.of(checkpoint), _fingerprint(setup))
+        kept = None if checkpoint is None else Keeper(Checkpoint.of(checkpoint), identify(setup))
         with host_errors():
             solution = running.hosted(clock, callback, kept, progress)
     except ValueError as error:
@@ -105,34 +105,13 @@ def run(
     return solution.raise_for_status() if throw else solution
 
 
-def _fingerprint(setup: Setup) -> dict[str, Any]:
-    """What must be equal for a call to continue the run of a checkpoint: the data, the numbers and the computation.
-
-    The last entry covers the whole program and so notices every change; the others let the message name what changed.
-    """
-    leaves, static = Static.split(setup.parts)
-    programs = traced_programs(leaves, setup.x, static=static, plan=setup.plan, capacity=pacing.ROWS)
-    data, problem = Static.split(setup.problem)
-    value = jax.make_jaxpr(lambda data, x: problem.join(data).value(x))(data, setup.x)
-    solver, rules = (Static.split(part)[0] for part in (setup.solver, setup.settings.rules))
-    return {
-        "problem": fingerprint(data, value),
-        "start": fingerprint(jax.tree.leaves(setup.x)),
-        "key": fingerprint(setup.settings.key),
-        "stop": [*setup.names, fingerprint(rules)],
-        "record": list(setup.plan.record),
-        "every": int(setup.settings.every),
-        "solver": fingerprint(solver, programs),
-    }
-
-
 class _Run:
     """One call of `minimize`, inputs checked."""
 
     def __init__(self, setup: Setup):
         self.problem, self.solver, self.settings = self.parts = setup.parts
         self.plan, self.x, self.rebuild, self.steps = setup.plan, setup.x, setup.rebuild, setup.steps
-        self.names, self.dtype = setup.names, setup.dtype
+        self.names, self.dtype, self.setup = setup.names, setup.dtype, setup
 
     def traced(self) -> Solution:
         """The whole run as one `while_loop`, for `jit` and `vmap`."""
@@ -175,7 +154,9 @@ class _Run:
             with compile_clock.in_parallel():
                 compile_in_parallel(leaves, self.x, static=static, plan=self.plan, capacity=pacing.ROWS)
         hosts = Hosts((leaves, self.x))
-        saved = None if keeper is None else keeper.load()
+        saved = None
+        if keeper is not None and (found := keeper.load()) is not None:
+            saved = Resumed(found, keeper.about, self.setup, self._start, self._advance)
         carry, history, spent = self._begin(saved)
         code, step = int(carry.monitor.code), int(carry.step)
         if step > self.steps:
@@ -259,15 +240,16 @@ class _Run:
             aux=aux,
         )
 
-    def _begin(self, saved: Any) -> tuple[Carry, History, float]:
+    def _begin(self, saved: Resumed | None) -> tuple[Carry, History, float]:
         """The carry, the records and the run time so far, at the start of the run or from a checkpoint."""
+        if saved is not None:
+            return saved.begin()
+        carry, first = self._start(self.x)
+        return carry, History(np.asarray(first)[None], self.plan.best(self.problem)), 0.0
+
+    def _start(self, x: PyTree) -> tuple[Carry, Array]:
         leaves, static = self.split
-        carry, first = compiled_start(leaves, self.x, static=static, plan=self.plan, capacity=pacing.ROWS)
-        best = self.plan.best(self.problem)
-        if saved is None:
-            return carry, History(np.asarray(first)[None], best), 0.0
-        history = History.restored(saved["['history'][0]"], saved["['history'][1]"], best)
-        return restore(saved, carry, "['carry']"), history, float(saved["['seconds']"])
+        return compiled_start(leaves, x, static=static, plan=self.plan, capacity=pacing.ROWS)
 
     @functools.cached_property
     def split(self) -> tuple[list[Any], Static]:

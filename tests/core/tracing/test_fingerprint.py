@@ -15,7 +15,7 @@ import optax
 import pytest
 
 import fallline as fl
-from fallline.core import loop
+from fallline.core.run_identity import identify
 from fallline.core.setup import prepare
 from fallline.core.stopping import StoppingRule
 from fallline.core.tracing.fingerprint import fingerprint
@@ -164,7 +164,7 @@ RUNS = {
 
 
 def found(problem=square, solver=None, x0=X0, stop=None, key=None):
-    return loop._fingerprint(prepare(problem, x0, solver or sgd(), (), False, 10, stop, key, ("value",), None))
+    return identify(prepare(problem, x0, solver or sgd(), (), False, 10, stop, key, ("value",), None))
 
 
 def prints(name):
