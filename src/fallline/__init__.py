@@ -19,8 +19,8 @@ from .core.oracles import Oracles
 from .core.problem import EmpiricalRisk, FiniteSum, Objective, Problem
 from .core.progress import Progress
 from .core.residuals import Residuals
-from .core.sequence import sequence
 from .core.saved_run import SavedRun
+from .core.sequence import sequence
 from .core.solution import Solution
 from .core.solver import Solver, State, evaluate
 from .core.status import Ending, Status

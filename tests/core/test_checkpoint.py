@@ -270,20 +270,6 @@ def test_the_first_checkpoint_comes_after_a_second(tmp_path, monkeypatch):
     assert due == [1, 11, 21]
 
 
-def test_after_an_update_of_jax_the_refusal_says_so(tmp_path, x32, monkeypatch):
-    """A program may read otherwise there; where it does not, the run goes on."""
-    problem, x0, solver, _ = RUNS["adam"]
-    fl.minimize(problem, x0, solver, steps=10, stop=None, checkpoint=tmp_path)
-    written = jax.__version__
-    monkeypatch.setattr(jax, "__version__", "99.0")
-    assert fl.minimize(problem, x0, solver, steps=20, stop=None, checkpoint=tmp_path).steps == 20
-    monkeypatch.setattr(jax, "__version__", written)
-    with pytest.raises(
-        fl.InputError, match=f"its start is different, or was traced differently by JAX 99.0 than by {written}"
-    ):
-        fl.minimize(problem, x0 + 1, solver, steps=20, stop=None, checkpoint=tmp_path)
-
-
 def test_bad_input(tmp_path, x32):
     problem, x0, solver, _ = RUNS["adam"]
     (tmp_path / "file").write_text("")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json as json_format
+import os
 import sys
 from collections.abc import Generator
 from pathlib import Path
@@ -17,7 +18,7 @@ from ..core import loop
 from ..core.calls import COST
 from ..core.checkpoint import Checkpoint, CheckpointError
 from ..core.errors import InputError
-from ..core.records import environment, write_json
+from ..core.records import environment, has_form, write_json
 from ..core.solution import Solution
 from ..core.solver import Solver
 from ..core.status import Ending
@@ -40,6 +41,18 @@ from .target import Target, check_code, choose_solver, find_problem, parse_setti
 
 _KEPT = "solve.json"
 _FORMAT = 1
+_CALL = {  # the fields of `_Call` in that file
+    "problem": str,
+    "solver": (str, None),
+    "set": [str],
+    "option": [str],
+    "steps": int,
+    "tolerance": (int, float, None),
+    "init": (str, None),
+    "seed": int,
+    "precision": ("32", "64"),
+    "out": (str, None),
+}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -156,7 +169,7 @@ def resume(
     """
     begun, call = _read(folder)
     folder = folder.resolve()
-    if not begun.is_dir():
+    if not os.path.isdir(begun):
         raise InputError("FOLDER", folder, f"a run whose working directory still exists, {begun}")
     check_code(call.problem, folder / _KEPT, begun, trust=trust)
     if out is not None:
@@ -173,20 +186,30 @@ def resume(
 
 
 def _read(folder: Path) -> tuple[Path, _Call]:
-    """The working directory in which a run started, and its call."""
+    """The working directory in which a run started, and its call.
+
+    **Raises:** `InputError` where the folder has no such file; `CheckpointError` where it is damaged.
+    """
     file, expected = folder / _KEPT, f"a folder with the {_KEPT} that `fallline solve --checkpoint` wrote"
+    damaged = CheckpointError(f"FOLDER: {file} is damaged; expected {expected}")
     try:
         kept = json_format.loads(file.read_text("utf-8"))
-        if kept["format"] != _FORMAT:
-            raise InputError("FOLDER", f"{file} of format {kept['format']}", f"format {_FORMAT}, as in this version")
-        call: dict[str, Any] = {name: tuple(v) if isinstance(v, list) else v for name, v in kept["call"].items()}
-        return Path(kept["folder"]), _Call(**call)
     except OSError as error:
         raise InputError("FOLDER", folder, f"{expected} ({error.strerror})") from None
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
-        if isinstance(error, InputError):
-            raise
-        raise InputError("FOLDER", file, f"{expected}; this one is damaged") from error
+    except (ValueError, RecursionError) as error:
+        raise damaged from error
+    if has_form(kept, {"format": int}) and kept["format"] != _FORMAT:
+        raise CheckpointError(f"FOLDER: {file} of format {kept['format']} cannot be read; expected format {_FORMAT}")
+    if not has_form(kept, {"format": int, "folder": str, "call": _CALL}):
+        raise damaged
+    call: dict[str, Any] = {name: tuple(v) if isinstance(v := kept["call"][name], list) else v for name in _CALL}
+    if any("\0" in (path or "") for path in (kept["folder"], call["problem"], call["init"], call["out"])):
+        raise damaged
+    try:
+        check_seed(call["seed"])
+    except InputError as error:
+        raise damaged from error
+    return Path(kept["folder"]), _Call(**call)
 
 
 def _run(call: _Call, checkpoint: Path | None, json: bool, quiet: bool) -> int:

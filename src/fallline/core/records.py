@@ -16,7 +16,7 @@ from typing import Any
 import jax
 import numpy as np
 
-__all__ = ["aligned", "environment", "in_words", "plain", "write_json"]
+__all__ = ["aligned", "environment", "has_form", "in_words", "plain", "write_json"]
 
 _PACKAGES = ("fallline", "jax", "jaxlib", "equinox", "optax", "numpy")
 
@@ -32,6 +32,19 @@ def environment() -> dict[str, Any]:
     device = jax.devices()[0]
     kind = "" if device.device_kind == device.platform else f": {device.device_kind}"
     return {"versions": versions, "device": f"{device.platform}{kind}"}
+
+
+def has_form(value: Any, form: Any) -> bool:
+    """Whether a value from JSON has this form: a type, a tuple of alternatives, a list with the form of all items, a
+    dictionary with the forms of some fields, or a constant.
+    """
+    if isinstance(form, dict):
+        return isinstance(value, dict) and all(name in value and has_form(value[name], form[name]) for name in form)
+    if isinstance(form, list):
+        return isinstance(value, list) and all(has_form(item, form[0]) for item in value)
+    if isinstance(form, tuple):
+        return any(has_form(value, alternative) for alternative in form)
+    return type(value) is form if isinstance(form, type) else type(value) is type(form) and value == form
 
 
 def aligned(rows: Sequence[Sequence[str]], words: Container[int]) -> list[str]:

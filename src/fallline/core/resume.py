@@ -7,6 +7,7 @@ solver's `init` at the stored point.
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import re
 from collections.abc import Callable, Mapping
@@ -54,9 +55,12 @@ class Resumed:
         advance: Callable[[Carry, int], Carry],
     ):
         self._saved, self._about, self._setup, self._start, self._advance = saved, about, setup, start, advance
+        begun, _ = start(setup.x)
+        leaves = named(begun)
         self._arrays = saved.arrays
-        if not is_proved(saved, about):
-            self._adopt()
+        if not (is_proved(saved, about) and leaves.keys() == saved.arrays.keys()):
+            self._saved = dataclasses.replace(saved, arrays=_with_lists_stacked(saved.arrays, leaves))
+            self._adopt(begun)
 
     def begin(self) -> tuple[Carry, History, float]:
         """The carry, the records and the run time so far."""
@@ -72,12 +76,11 @@ class Resumed:
     def _refuse(self, part: str) -> NoReturn:
         raise InputError("checkpoint", self._saved.path.parent, f"a folder of the same run; its {part} is different")
 
-    def _adopt(self) -> None:
+    def _adopt(self, begun: Carry) -> None:
         """Check a checkpoint of other software, and fit its arrays to the current state."""
         saved, setup = self._saved, self._setup
         if (part := difference(saved, self._about, setup)) is not None:
             self._refuse(part)
-        begun, _ = self._start(setup.x)
         x = self._point(begun.state.x)
         self._check_values(begun, x)
         self._arrays, new = self._fitted(self._start(x)[0])
@@ -180,6 +183,20 @@ class Resumed:
 def _first_measure(leaves: list[Any], x: PyTree, *, static: Static) -> Array:
     problem = static.join(leaves)
     return problem.measure(x)[problem.measures[0]]
+
+
+def _with_lists_stacked(stored: Mapping[str, Any], leaves: Mapping[str, Any]) -> dict[str, Any]:
+    """The stored arrays, with one array for a list of numbers where the carry now has an array in its place."""
+    groups: dict[str, list[Any]] = {}
+    for name, array in stored.items():
+        stem = re.sub(r"(\[\d+\])+$", "", name) if array.shape == () and name not in leaves else name
+        stems = (name[: len(stem) + at] for at in range(len(name) - len(stem) + 1))
+        groups.setdefault(next((place for place in stems if place in leaves), name), []).append(array)
+    return {
+        name: np.reshape(group, leaves[name].shape) if name not in stored else group[0]
+        for name, group in groups.items()
+        if name in stored or len(group) == leaves[name].size
+    }
 
 
 def _are_unequal(a: Array, b: Array) -> bool:

@@ -210,7 +210,7 @@ def _settings(
         children, closed = {"func": value.func, "args": value.args, **value.keywords}, True
     elif isinstance(value, Mapping):
         children = {repr(name): item for name, item in value.items() if isinstance(name, _PLAIN)}
-        text = None if closed else ", ".join(sorted(children))
+        text = None if closed and all(isinstance(name, str) for name in value) else ", ".join(sorted(children))
     elif isinstance(value, list | tuple):
         children, text = dict(enumerate(value[:100])), None if closed else f"{len(value)} items"
     elif dataclasses.is_dataclass(value) and not isinstance(value, type):

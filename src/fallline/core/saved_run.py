@@ -156,7 +156,6 @@ _RENAMED = (
     (r"^(\['carry'\])\.watch\b", r"\1.monitor"),
     (r"^(\['carry'\])\.extra\.(\w+)$", r"\1.loop_calls.counts['\2']"),
     (r"\.calls\.(gradient|value|hvp|minibatch)$", r".calls.counts['\1']"),
-    (r"\.component_calls$", r".calls.counts['component']"),
     (r"\.target_gradients$", r".calls.counts['target_gradient']"),
 )
 _ENDINGS_OF_FORMAT_1 = 8
@@ -169,6 +168,13 @@ def _from_format_1(arrays: Mapping[str, Any], about: Mapping[str, Any]) -> tuple
         for old, new in _RENAMED:
             name = re.sub(old, new, name)
         renamed[name] = array
+    for name in [name for name in renamed if name.endswith(".component_calls")]:
+        state, count = name.removesuffix(".component_calls"), renamed.pop(name)
+        if f"{state}.x.last" in renamed:  # RapDual, whose components are blocks
+            renamed[f"{state}.calls.counts['block']"] = count
+        else:  # RapGrad counted the same calls as gradients or minibatches too
+            counts = {"component": count, "gradient": np.zeros_like(count), "minibatch": np.zeros_like(count)}
+            renamed |= {f"{state}.calls.counts['{oracle}']": n for oracle, n in counts.items()}
     records, code = renamed.pop("['records']"), _integer(renamed[_CARRY + CODE])
     require(records.ndim == 2 and len(records) == _integer(renamed[_CARRY + ".step"]) // about["every"] + 1, "records")
     renamed |= {"['history'][0]": np.arange(len(records)), "['history'][1]": records}

@@ -27,7 +27,7 @@ from ..certification.certify import escape
 from ..core.calls import COST
 from ..core.certificate import Certificate, Verdict
 from ..core.errors import InputError
-from ..core.records import environment, write_json
+from ..core.records import environment, has_form, write_json
 from ..core.solution import Solution
 from . import figures
 from .page import Section, write_page
@@ -36,6 +36,21 @@ from .points import save_point
 __all__ = ["check_folder", "read_run", "summary", "write_certificate", "write_run"]
 
 _OF_CERTIFICATE = ("certificate.json", "direction.npz", "escape.npz", "direction.svg")
+_NUMBER = (int, float)
+_RUN = {
+    "command": str,
+    "problem": {"name": str, "options": dict, "description": (str, None), "answer": (str, None)},
+    "solver": {"name": str, "options": dict},
+    "status": {"name": str, "by": (str, None), "step": int, "advice": (str, None)},
+    "precision": (32, 64),
+    "measure": dict,
+    "calls": dict,
+    "cost": _NUMBER,
+    "seconds": _NUMBER,
+    "compile_seconds": _NUMBER,
+    "versions": dict,
+    "device": str,
+}
 
 
 def check_folder(folder: Path, argument: str = "--out", *, checkpoint: Path | None = None) -> None:
@@ -127,10 +142,10 @@ def read_run(folder: Path) -> dict[str, Any]:
     """
     try:
         run = json.loads((folder / "run.json").read_text(encoding="utf-8"))
-        if isinstance(run, dict) and isinstance(run.get("problem"), dict):
+        if has_form(run, _RUN):
             return run
         reason = "its run.json is no run's"
-    except (OSError, ValueError) as error:
+    except (OSError, ValueError, RecursionError) as error:
         reason = error.strerror if isinstance(error, OSError) else error
     raise InputError("PROBLEM", folder, f"a folder with the run.json that `fallline solve --out` wrote ({reason})")
 

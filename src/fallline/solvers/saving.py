@@ -10,9 +10,9 @@ from typing import Any
 import jax
 import numpy as np
 
+from ..core.array_file import decoding, read_arrays, require, write_arrays
 from ..core.calls import Calls
 from ..core.certificate import Certificate, Verdict
-from ..core.checkpoint import read_arrays, write_arrays
 from ..core.errors import InputError
 from ..core.solution import Solution
 from ..core.status import Status
@@ -52,7 +52,11 @@ def load(path: str | Path) -> Solution:
     arrays, about = read_arrays(_file(path))
     if about.get("kind") != _KIND:
         raise InputError("path", os.fspath(path), "a file written by save")
-    return _decode(about["fields"], list(arrays.values()))
+    with decoding(Path(path)):
+        solution = _decode(about["fields"], list(arrays.values()))
+        require(isinstance(solution, Solution), "a solution")
+        str(solution)  # reads most fields, so that one of a wrong type fails here and not in the user's code
+    return solution
 
 
 def _file(path: Any) -> Path:
@@ -87,6 +91,7 @@ def _decode(value: Any, arrays: list[np.ndarray]) -> Any:
         return value
     ((kind, content),) = value.items()
     if kind == "array":
+        require(type(content) is int and content >= 0, "the number of an array")
         return arrays[content]
     if kind == "Verdict":
         return Verdict(content)
@@ -96,4 +101,7 @@ def _decode(value: Any, arrays: list[np.ndarray]) -> Any:
         items = [_decode(item, arrays) for item in content]
         return items if kind == "list" else tuple(items)
     fields = {name: _decode(item, arrays) for name, item in content.items()}
-    return fields if kind == "dict" else _RECORDS[kind](**fields)
+    if kind == "dict":
+        return fields
+    known = {field.name for field in dataclasses.fields(_RECORDS[kind])}  # another version may have had more
+    return _RECORDS[kind](**{name: item for name, item in fields.items() if name in known})

@@ -1,0 +1,140 @@
+"""The runs whose files the releases wrote into `files/`. Every release and the current code can run this module.
+
+To add the files of a release, run it with that release's code:
+
+    PYTHONPATH=<its checkout>/src python tests/releases/stored_runs.py tests/releases/files/<its commit>
+"""
+
+import contextlib
+import importlib
+import sys
+import tempfile
+from pathlib import Path
+from shutil import copytree, ignore_patterns
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+import fallline as fl
+from fallline.cli import main
+
+STORED_STEPS = 6
+HAS_DEFAULT_SOLVER = hasattr(fl, "save")
+FOLDER = "WORKING-DIRECTORY"  # stands for the absolute path in the files of the command line
+SOLVE = ["solve", "saddle", "--with", "adam", "--set", "learning_rate=0.05", "--quiet"]
+ROWS = np.sin(np.arange(48.0) ** 1.5).reshape(12, 4).astype(np.float32)
+LABELS = np.where(np.arange(12) % 3 == 0, 1.0, -1.0).astype(np.float32)
+X0 = np.array([0.3, -0.2, 0.5, 0.1], np.float32)
+
+
+def find(name, *packages):
+    """A public name, from the first of these packages that exports it."""
+    for package in packages:
+        module = importlib.import_module(f"fallline.{package}")
+        if name in getattr(module, "__all__", ()):
+            return getattr(module, name)
+    return getattr(fl, name)
+
+
+def descent(name):
+    return find(name, "descent")
+
+
+def losses(x, batch):
+    return 0.5 * (batch[0] @ x - batch[1]) ** 2 + 0.05 * jnp.sum(jnp.cos(x))
+
+
+def loss(x, rows=ROWS):
+    return jnp.mean(losses(x, (rows, LABELS)))
+
+
+def valley(x):
+    return jnp.sum(100 * (x[1:] - x[:-1] ** 2) ** 2 + (1 - x[:-1]) ** 2)
+
+
+def examples(batch_size):
+    return fl.FiniteSum(losses, (ROWS, LABELS), batch_size)
+
+
+def call(problem, solver, x0=X0, **options):
+    return {"problem": problem, "x0": x0, "solver": solver, "stop": None, "key": 1, **options}
+
+
+def adam(rate=0.05):
+    return fl.optimizer(optax.adam, learning_rate=rate)
+
+
+def rapgrad():
+    problem = examples(1)
+    return call(problem, descent("rapgrad_rapdual")(problem, mu=0.05, smoothness=5.0))
+
+
+def target_surrogate():
+    problem = descent("TargetLoss")(lambda x, rows: jnp.tanh(rows @ x), lambda t, y: (t - y) ** 2, (ROWS, LABELS))
+    return call(
+        problem, descent("target_surrogate")(0.3, inner_steps=3, inner=fl.optimizer(optax.sgd, learning_rate=0.1))
+    )
+
+
+def rounds(name, *arguments):
+    workers = find("Sharded", "distributed")(losses, (ROWS.reshape(3, 4, 4), LABELS.reshape(3, 4)), 2)
+    return call(workers, find(name, "distributed")(*arguments))
+
+
+def power_k_means():
+    problem = find("KMeans", "clustering")(ROWS)
+    return call(problem, find("power_k_means", "clustering")(-1.0, eta=1.2), ROWS[:2] + 0.1)
+
+
+def tree():
+    start = {"w": X0[:3], "b": [X0[3]]}
+    return call(lambda p: loss(jnp.append(p["w"], p["b"][0])), adam(), start, stop=fl.decrease(1e-9, window=50))
+
+
+RUNS = {
+    "adam": lambda: call(loss, adam(), args=(ROWS,)),
+    "tree": tree,
+    "converged": lambda: call(loss, fl.optimizer(optax.sgd, learning_rate=0.5), stop=fl.gradient_norm(0.2)),
+    "minibatch": lambda: call(examples(3), fl.optimizer(optax.sgd, learning_rate=0.05, momentum=0.5)),
+    "lbfgs": lambda: call(valley, fl.optimizer(optax.lbfgs, memory_size=3)),
+    "m_fac": lambda: call(loss, fl.optimizer(descent("m_fac"), learning_rate=0.05, m=3, lam=0.1)),
+    "perturbed": lambda: call(
+        loss, descent("perturbed_gradient_descent")(0.1, radius=0.05, gradient_threshold=1.0, patience=5)
+    ),
+    "adadagrad": lambda: call(examples(2), descent("adadagrad")(0.5, batch_size=2, max_batch_size=8)),
+    "rapgrad": rapgrad,
+    "target_surrogate": target_surrogate,
+    "power_k_means": power_k_means,
+    "double_squeeze": lambda: rounds("double_squeeze", 0.1),
+    "topk_sparsified": lambda: rounds("topk_sparsified", 0.1, 2),
+}
+DEFAULT_SOLVER = {
+    "trust_region": lambda: {"problem": valley, "x0": X0},
+    "bounds": lambda: {"problem": valley, "x0": X0, "lower": -1.0, "upper": 0.8},
+    "equations": lambda: {"problem": valley, "x0": X0, "constraints": lambda x: x @ x - 1},
+    "interior_point": lambda: {"problem": valley, "x0": X0, "constraints": lambda x: x @ x - 1, "lower": -1.0},
+}
+
+
+def fit():
+    return fl.minimize(fl.Residuals(lambda x, rows: rows @ x, ROWS, LABELS), X0)
+
+
+def write(folder):
+    for name, make in {**RUNS, **(DEFAULT_SOLVER if HAS_DEFAULT_SOLVER else {})}.items():
+        fl.minimize(**make(), steps=STORED_STEPS, checkpoint=fl.Checkpoint(folder / name, seconds=1e6))
+        for older in sorted((folder / name).iterdir())[:-1]:
+            older.unlink()
+    if HAS_DEFAULT_SOLVER:
+        fl.save(folder / "fit.solution", fit())
+    with tempfile.TemporaryDirectory() as scratch, contextlib.chdir(scratch), jax.enable_x64(True):
+        main([*SOLVE, "--steps", str(STORED_STEPS), "--checkpoint", "kept", "--out", "report"])
+        copytree(scratch, folder / "command", ignore=ignore_patterns("*.svg", "*.html"))  # these are drawn again
+        for file in (folder / "command").rglob("*.json"):
+            file.write_text(file.read_text().replace(str(Path.cwd()), FOLDER))
+
+
+if __name__ == "__main__":
+    write(Path(sys.argv[1]).resolve())

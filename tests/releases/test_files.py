@@ -1,0 +1,121 @@
+"""Files that the releases wrote open whole, and their runs continue."""
+
+import json
+import shutil
+import warnings
+from pathlib import Path
+
+import jax
+import numpy as np
+import optax
+import pytest
+from releases import stored_runs
+from releases.stored_runs import DEFAULT_SOLVER, ROWS, RUNS, STORED_STEPS, X0
+
+import fallline as fl
+from fallline.cli import main
+
+FILES = Path(__file__).parent / "files"
+RELEASES = {"1e5e96e": 1, "7e26f2f": 2}
+FAST = ("adam", "tree", "converged", "minibatch")
+STORED = [
+    pytest.param(release, name, marks=[] if name in FAST else [pytest.mark.slow])
+    for name in (*RUNS, *DEFAULT_SOLVER)
+    for release in RELEASES
+    if name in RUNS or release != "1e5e96e"
+]
+
+
+def copy(release, name, tmp_path):
+    return shutil.copytree(FILES / release / name, tmp_path / name)
+
+
+def resume(folder, **call):
+    """The solution, and the warnings about its checkpoint."""
+    with warnings.catch_warnings(record=True) as said:
+        warnings.simplefilter("always")
+        found = fl.minimize(**call, checkpoint=folder)
+    return found, " ".join(str(w.message) for w in said if str(w.message).startswith("checkpoint"))
+
+
+@pytest.mark.parametrize(("release", "name"), STORED)
+def test_a_resumed_run_agrees_with_an_unbroken_one(release, name, tmp_path):
+    call = {**RUNS, **DEFAULT_SOLVER}[name]() | {"steps": 12 if name in RUNS else 1000}
+    folder = copy(release, name, tmp_path)
+    stored = fl.read_checkpoint(folder)
+    resumed, said = resume(folder, **call)
+    unbroken = fl.minimize(**call, checkpoint=tmp_path / "unbroken")
+    assert "cannot prove" in said or release != "1e5e96e"
+    assert resumed.status.ending is unbroken.status.ending
+    for one, other in zip(jax.tree.leaves(resumed.x), jax.tree.leaves(unbroken.x), strict=True):
+        np.testing.assert_allclose(one, other, rtol=1e-3, atol=1e-4)
+    for column, rows in stored.history.items():
+        np.testing.assert_array_equal(resumed.history[column][: len(rows)], rows)
+    assert fl.read_checkpoint(folder).seconds >= stored.seconds > 0
+    if name in RUNS:  # the default solver's steps are not fixed by a paper
+        assert "other steps" not in said
+        assert resumed.calls.as_dict() == unbroken.calls.as_dict() and str(resumed.status) == str(unbroken.status)
+        np.testing.assert_allclose(resumed.history["value"], unbroken.history["value"], rtol=1e-3)
+
+
+@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize(
+    ("change", "part"),
+    [
+        ({"args": (ROWS * np.float32(1.01),)}, "problem"),
+        ({"problem": lambda x, rows: stored_runs.loss(x, rows) + 0.1 * ((x - X0) ** 2).sum()}, "problem"),
+        ({"x0": X0 + np.float32(0.01)}, "start"),
+        ({"x0": X0.astype(jax.numpy.bfloat16)}, "start"),
+        ({"solver": stored_runs.adam(0.06)}, "solver"),
+        ({"solver": fl.optimizer(optax.sgd, learning_rate=0.05)}, "solver"),
+        ({"stop": fl.gradient_norm(1e-3)}, "stop"),
+        ({"every": 2}, "every"),
+        ({"record": ("value",)}, "record"),
+    ],
+)
+def test_what_can_be_shown_to_be_another_run_is_refused(release, change, part, tmp_path):
+    with pytest.raises(fl.InputError, match=f"its {part} is different"):
+        fl.minimize(**RUNS["adam"]() | change, steps=12, checkpoint=copy(release, "adam", tmp_path))
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_another_key_is_refused(release, tmp_path):
+    with pytest.raises(fl.InputError, match="its key is different"):
+        fl.minimize(**RUNS["minibatch"]() | {"key": 2}, steps=12, checkpoint=copy(release, "minibatch", tmp_path))
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_checkpoint_is_read_without_its_problem(release):
+    saved, run = fl.read_checkpoint(FILES / release / "tree"), fl.minimize(**RUNS["tree"](), steps=STORED_STEPS)
+    assert (saved.format, saved.steps, saved.calls.as_dict()) == (RELEASES[release], 6, {"gradient": 7})
+    assert saved.x.keys() == run.x.keys()
+    for name, array in run.x.items():
+        np.testing.assert_allclose(saved.x[name], array, rtol=1e-5)
+    jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-5), saved.history, run.history)
+
+
+def test_a_saved_solution_opens_whole():
+    found = fl.load(FILES / "7e26f2f" / "fit.solution")
+    x, (squares,), *_ = np.linalg.lstsq(ROWS.astype(float), stored_runs.LABELS)
+    errors = np.sqrt(np.diag(np.linalg.inv(ROWS.T @ ROWS)) * squares / (12 - 4))
+    np.testing.assert_allclose(found.x, x, atol=1e-5)
+    np.testing.assert_allclose(found.uncertainty.standard_errors, errors, rtol=1e-4)
+    assert found.status.converged and found.certificate.is_minimum and found.calls.gradient > 0
+    assert found.history["value"][-1] == found.value and "converged" in str(found)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:checkpoint. continuing")
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_command_line_certifies_and_resumes_a_run(release, tmp_path, monkeypatch, capsys, request):
+    folder = copy(release, "command", tmp_path).resolve()
+    for file in folder.rglob("*.json"):
+        file.write_text(file.read_text().replace(stored_runs.FOLDER, str(folder)))
+    monkeypatch.chdir(folder)
+    request.addfinalizer(lambda: jax.config.update("jax_enable_x64", False))
+    assert main(["certify", "report", "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["verdict"] == "strict saddle"
+    assert main(["resume", "kept", "--steps", "20", "--quiet"]) == 5
+    assert main([*stored_runs.SOLVE, "--steps", "20", "--out", "unbroken"]) == 5
+    tables = [np.loadtxt(f"{name}/history.csv", delimiter=",", skiprows=1) for name in ("report", "unbroken")]
+    np.testing.assert_allclose(*tables, rtol=1e-10)
