@@ -23,7 +23,7 @@ from fallline.cli import main
 STORED_STEPS = 6
 HAS_DEFAULT_SOLVER = hasattr(fl, "save")
 FOLDER = "WORKING-DIRECTORY"  # stands for the absolute path in the files of the command line
-SOLVE = ["solve", "saddle", "--with", "adam", "--set", "learning_rate=0.05", "--quiet"]
+SOLVE = ["solve", "rosenbrock", "--with", "adam", "--set", "learning_rate=0.05", "--quiet"]
 ROWS = np.sin(np.arange(48.0) ** 1.5).reshape(12, 4).astype(np.float32)
 LABELS = np.where(np.arange(12) % 3 == 0, 1.0, -1.0).astype(np.float32)
 X0 = np.array([0.3, -0.2, 0.5, 0.1], np.float32)
@@ -129,6 +129,10 @@ def write(folder):
             older.unlink()
     if HAS_DEFAULT_SOLVER:
         fl.save(folder / "fit.solution", fit())
+    write_command(folder)
+
+
+def write_command(folder):
     with tempfile.TemporaryDirectory() as scratch, contextlib.chdir(scratch), jax.enable_x64(True):
         main([*SOLVE, "--steps", str(STORED_STEPS), "--checkpoint", "kept", "--out", "report"])
         copytree(scratch, folder / "command", ignore=ignore_patterns("*.svg", "*.html"))  # these are drawn again

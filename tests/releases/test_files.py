@@ -114,7 +114,7 @@ def test_the_command_line_certifies_and_resumes_a_run(release, tmp_path, monkeyp
     monkeypatch.chdir(folder)
     request.addfinalizer(lambda: jax.config.update("jax_enable_x64", False))
     assert main(["certify", "report", "--json"]) == 0
-    assert json.loads(capsys.readouterr().out)["verdict"] == "strict saddle"
+    assert json.loads(capsys.readouterr().out)["verdict"] == "not stationary"
     assert main(["resume", "kept", "--steps", "20", "--quiet"]) == 5
     assert main([*stored_runs.SOLVE, "--steps", "20", "--out", "unbroken"]) == 5
     tables = [np.loadtxt(f"{name}/history.csv", delimiter=",", skiprows=1) for name in ("report", "unbroken")]
