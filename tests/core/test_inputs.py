@@ -6,9 +6,11 @@ import equinox as eqx
 import jax
 import jax.numpy as jnp
 import numpy as np
+import pandas as pd
 import pytest
 from flax import nnx
 
+import fallline as fl
 from fallline import InputError
 from fallline.core import inputs
 
@@ -143,3 +145,67 @@ def test_infinities_are_no_nan_and_traced_points_are_not_looked_at(x32):
     inputs.check_no_nan("x0", np.array([np.inf, -np.inf, 0], np.float32))
     inputs.check_no_nan("x0", {"empty": np.zeros(0, np.float32), "integer": np.arange(2), "text": "a"})
     jax.jit(lambda x: inputs.split({"a": x})[0]["a"])(np.array([np.nan], np.float32))
+
+
+MILLISECONDS = 1_700_000_000_000 + 259_200_000 * np.arange(30)
+CONTAINERS = {
+    "array": np.asarray,
+    "list": np.ndarray.tolist,
+    "series": pd.Series,
+    "nullable series": lambda a: pd.Series(a, dtype="Int64"),
+    "unsigned": lambda a: a.astype(np.uint64),
+}
+
+
+@pytest.mark.parametrize("container", CONTAINERS)
+def test_large_integers_never_wrap(x32, container):
+    given = CONTAINERS[container](MILLISECONDS)
+    for array in (inputs.as_floats("t", given, "numbers"), inputs.as_arrays({"t": given})["t"]):
+        assert array.dtype == np.float32
+        np.testing.assert_allclose(jnp.asarray(array), MILLISECONDS, rtol=1e-7)
+
+
+def test_small_integers_stay_indices_and_huge_ones_become_floats(x32):
+    found = inputs.as_arrays({"index": pd.Series([0, 2]), "count": 3, "huge": 10**30, "several": [1, 10**30]})
+    assert found["index"].dtype.kind == "i" and found["count"] == 3
+    np.testing.assert_allclose([found["huge"], *found["several"]], [1e30, 1, 1e30], rtol=1e-7)
+
+
+@pytest.mark.parametrize("container", ["list", "series"])
+def test_a_fit_over_large_integers_has_the_right_slope(x32, container):
+    y = 20 + 0.5 * np.arange(30) + 0.1 * np.random.default_rng(0).normal(size=30)
+    fit = fl.minimize(fl.Residuals(lambda p, t: p[0] + p[1] * t, CONTAINERS[container](MILLISECONDS), y), np.zeros(2))
+    assert float(fit.x[1]) == pytest.approx(np.polyfit(MILLISECONDS - MILLISECONDS[0], y, 1)[0], rel=0.01)
+
+
+@pytest.mark.parametrize("container", CONTAINERS)
+def test_large_integers_among_the_arguments(x32, container):
+    given = CONTAINERS[container](3_000_000_000 + 1_000_000 * np.arange(-2, 3))
+    found = fl.minimize(lambda x, y: jnp.mean((x[0] - y) ** 2), np.zeros(1, np.float32), args=(given,))
+    assert float(found.x[0]) == pytest.approx(3e9, rel=1e-6)
+
+
+def test_a_frame_among_the_arguments_may_be_read_by_name(x32):
+    frame = pd.DataFrame({"y": np.float32([1, 2, 6]), "label": list("abc")})
+    found = fl.minimize(lambda x, frame: jnp.sum((x - frame["y"].to_numpy()) ** 2), np.float32([0]), args=(frame,))
+    assert float(found.x[0]) == pytest.approx(3)
+
+
+def test_large_integers_that_a_function_captures_are_named(x32):
+    with pytest.warns(UserWarning, match="integers up to 1.71e.12 wrap around"):
+        fl.certify(lambda x: jnp.sum((x - MILLISECONDS) ** 2), np.zeros(1, np.float32))
+
+
+def test_a_column_whose_variation_float32_loses_is_named(x32):
+    table = np.c_[np.arange(30), 1_700_000_000 + np.arange(30)]
+    with pytest.warns(UserWarning, match=r"column 1 of float64\[30,2\] lies near 1.7e\+09 and varies by 29"):
+        inputs.as_floats("X", table, "a table")
+    assert inputs.coarse_columns(np.arange(1990.0, 2021)) == ()
+
+
+def test_masked_and_missing_entries_are_never_read_as_numbers(x32):
+    masked, nullable = np.ma.masked_less([1, -999, 3], 0), pd.DataFrame({"a": pd.array([1, None, 3]), "b": True})
+    np.testing.assert_array_equal(inputs.as_floats("y", masked, "numbers", finite=False), [1, np.nan, 3])
+    np.testing.assert_array_equal(inputs.as_floats("y", nullable, "numbers", finite=False)[:, 0], [1, np.nan, 3])
+    with pytest.raises(InputError, match="y: got 1 masked entries"):
+        inputs.as_floats("y", masked, "numbers")

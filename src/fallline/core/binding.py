@@ -7,7 +7,7 @@ import dis
 import functools
 import types
 from collections.abc import Callable
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 import equinox as eqx
 import jax
@@ -22,7 +22,9 @@ from .squares import LeastSquares
 from .tracing.program import Program, trace
 from .tracing.sums_of_squares import Term
 
-__all__ = ["bind", "check_needs", "traced"]
+__all__ = ["bind", "check_needs", "traced", "with_arguments"]
+
+_Result = TypeVar("_Result")
 
 
 class TracedObjective(Problem):
@@ -36,6 +38,7 @@ class TracedObjective(Problem):
     args: list[Any]
     declared_bound: Any = None
     has_aux: bool = eqx.field(static=True, default=False)
+    smooth: bool = eqx.field(static=True, default=False)
 
     def value(self, x: PyTree) -> Float[Array, ""]:
         return self._call(x)[0]
@@ -44,7 +47,7 @@ class TracedObjective(Problem):
         return self._call(x)[1]
 
     def kinks(self, x: PyTree) -> list[str]:
-        return self.program.kinks()
+        return [] if self.smooth else self.program.kinks()
 
     def _call(self, x: PyTree) -> tuple[Float[Array, ""], Any]:
         out = self.program(self.consts, x, self.args)
@@ -121,8 +124,7 @@ def bind(
     else:
         problem = Objective(problem, args, has_aux=has_aux)
     if isinstance(problem, Objective):
-        inputs.check_finite("args", args := tuple(map(inputs.as_arrays, problem.args)))
-        return _bind_objective(problem, args, x, rebuild)
+        return with_arguments(problem.args, lambda args: _bind_objective(problem, args, x, rebuild))
     check = inputs.check_finite if isinstance(problem, EmpiricalRisk) else inputs.check_no_nan
     problem = cast(Problem, inputs.in_run_precision(problem))
     check("problem", problem)
@@ -134,6 +136,29 @@ def bind(
     if not is_traced(x):
         problem.check(x)
     return problem
+
+
+def with_arguments(args: tuple, use: Callable[[tuple], _Result]) -> _Result:
+    """`use(args)` with the user's further arguments converted.
+
+    A function may read a data frame by its column names, or compute with it as an array: both are tried, in this order.
+    """
+
+    def converted(foreign: bool) -> _Result:
+        given = tuple(inputs.as_arrays(argument, foreign=foreign) for argument in args)
+        inputs.check_finite("args", given)
+        result = use(given)
+        inputs.warn_if_wrapped(given)
+        return result
+
+    if inputs.has_foreign_arrays(args):
+        try:
+            return converted(foreign=False)
+        except InputError:
+            with contextlib.suppress(InputError):
+                return converted(foreign=True)
+            raise
+    return converted(foreign=True)
 
 
 def traced(
@@ -163,7 +188,7 @@ def _bind_objective(problem: Objective, args: tuple, x: PyTree, rebuild: Callabl
             raise InputError("problem", f"{problem.label} returning {_shapes(out)}", "(scalar, aux), for has_aux=True")
         out = out[0]
     _check_scalar(problem.label, out)
-    known = (program, consts, leaves, problem.declared_bound, problem.has_aux)
+    known = (program, consts, leaves, problem.declared_bound, problem.has_aux, problem.smooth)
     terms = program.squares() if not problem.has_aux else ()
     return TracedSquares(*known, terms) if terms else TracedObjective(*known)
 
@@ -217,7 +242,8 @@ def _warn_if_captured(fn: Callable[..., Any]) -> None:
             queue.append(getattr(item, "__func__", getattr(item, "__wrapped__", None)))
             continue
         with contextlib.suppress(RecursionError):  # a dictionary may contain itself
-            inputs.warn_if_narrowed(inside)
+            inputs.warn_if_wrapped(inside)
+            inputs.warn_if_narrowed([leaf for leaf in jax.tree.leaves(inside) if type(leaf) is not int])
         queue += inside
 
 

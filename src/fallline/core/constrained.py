@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Mapping
 from typing import Any, ClassVar
 
@@ -12,7 +13,7 @@ import numpy as np
 from jaxtyping import Array, Float, PyTree
 
 from . import inputs, trees
-from .binding import bind, traced
+from .binding import bind, traced, with_arguments
 from .calls import COST, Calls
 from .errors import InputError, is_traced
 from .problem import Objective, Problem
@@ -211,7 +212,8 @@ def _traced(constraints: Callable[..., Any], x: PyTree, rebuild: Callable[[PyTre
     if isinstance(constraints, _Traced):
         return constraints
     name = getattr(constraints, "__name__", type(constraints).__name__)
-    program, consts, leaves = traced("constraints", name, constraints, x, rebuild, inputs.as_arrays(args))
+    trace = functools.partial(traced, "constraints", name, constraints, x, rebuild)
+    program, consts, leaves = with_arguments(args, trace)
     out = program.results
     if not out or not all(jnp.issubdtype(a.dtype, jnp.floating) for a in out) or not sum(a.size for a in out):
         got = ", ".join(map(trees.describe, out)) or "nothing"

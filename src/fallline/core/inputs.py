@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import decimal
+import numbers
 import warnings
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -20,16 +22,23 @@ __all__ = [
     "as_arrays",
     "as_float64",
     "as_floats",
+    "as_numpy",
+    "as_unrounded_arrays",
     "check_finite",
     "check_no_nan",
     "check_numbers",
+    "coarse_columns",
+    "has_foreign_arrays",
     "in_run_precision",
     "is_nnx_module",
     "is_nnx_optimizer",
     "warn_if_narrowed",
+    "warn_if_wrapped",
     "split",
 ]
 
+_INT32 = np.iinfo(np.int32)
+_RESOLVED = 1000  # a column needs so many steps of float32 between its ends
 _WIDE = (np.float64, np.complex128)
 _REDUCED = (
     "64-bit numbers are converted to 32 bits, the default of JAX; "
@@ -38,17 +47,66 @@ _REDUCED = (
 
 
 def _is_wide(leaf: Any) -> bool:
-    return isinstance(leaf, np.ndarray | np.generic) and leaf.dtype in _WIDE and not jax.config.read("jax_enable_x64")
+    """Whether JAX would change a leaf's numbers: 64-bit floats, and integers beyond 32 bits, which it wraps around."""
+    if jax.config.read("jax_enable_x64"):
+        return False
+    if type(leaf) is int:
+        return not _INT32.min <= leaf <= _INT32.max
+    if not isinstance(leaf, np.ndarray | np.generic):
+        return False
+    if leaf.dtype.kind in "iu" and leaf.dtype.itemsize == 8 and leaf.size:
+        limits = np.iinfo(f"{leaf.dtype.kind}4")
+        return bool(np.min(leaf) < limits.min or np.max(leaf) > limits.max)
+    return leaf.dtype in _WIDE
 
 
-def _warn() -> None:
-    warnings.warn(_REDUCED, UserWarning, stacklevel=1)  # always from this line, so that Python shows it only once
+def _is_foreign(leaf: Any) -> bool:
+    """Whether a leaf is an array of another library, such as a column or a table of pandas."""
+    return hasattr(type(leaf), "__array__") and not isinstance(leaf, jax.Array | np.ndarray | np.generic)
+
+
+def _warn(message: str = _REDUCED) -> None:
+    warnings.warn(message, UserWarning, stacklevel=1)  # always from this line, so that Python shows it only once
+
+
+def coarse_columns(tree: PyTree) -> tuple[str, ...]:
+    """A sentence for each array with a column so far from 0 that 32 bits lose its variation, as they do Unix time."""
+    found = []
+    for array in (a for a in jax.tree.leaves(tree) if _is_wide(a) and np.ndim(a) in (1, 2) and len(a) > 2):
+        if np.iscomplexobj(array):
+            continue
+        with np.errstate(invalid="ignore"):
+            high, low = (np.atleast_1d(end.reduce(array, axis=0)).astype(np.float64) for end in (np.fmax, np.fmin))
+            step = np.finfo(np.float32).eps * np.maximum(high, -low)
+            coarse = np.flatnonzero((high - low > 1e-5 * step) & (high - low < _RESOLVED * step))
+        if len(coarse):
+            i, column = coarse[0], f"column {coarse[0]} of " * (array.ndim == 2)
+            found.append(
+                f"64-bit numbers lose their precision in 32 bits: {column}{trees.describe(array)} lies near "
+                f"{high[i]:.3g} and varies by {high[i] - low[i]:.2g}; subtract an origin, or call "
+                "jax.config.update('jax_enable_x64', True) first"
+            )
+    return tuple(found)
 
 
 def warn_if_narrowed(tree: PyTree) -> None:
     """Warn where a tree holds 64-bit NumPy numbers that JAX will cast to 32 bits."""
     if any(map(_is_wide, jax.tree.leaves(tree))):
         _warn()
+    for message in coarse_columns(tree):
+        _warn(message)
+
+
+def warn_if_wrapped(tree: PyTree) -> None:
+    """Warn of large integers in arrays that reach JAX without `as_arrays`, such as those that a function captures."""
+    for leaf in jax.tree.leaves(tree):
+        columns = [leaf[name] for name in leaf.columns] if _is_foreign(leaf) and hasattr(leaf, "columns") else [leaf]
+        for array in (np.asarray(a) for a in columns if str(getattr(a, "dtype", "")).lower() in ("int64", "uint64")):
+            if array.dtype.kind in "iu" and _is_wide(array):
+                _warn(
+                    f"integers up to {np.max(np.abs(array)):.3g} wrap around where JAX computes with them in 32 bits: "
+                    "pass them as floats, or call jax.config.update('jax_enable_x64', True) first"
+                )
 
 
 def _is_list_of_numbers(node: Any) -> bool:
@@ -66,15 +124,56 @@ def _shape(node: Any) -> tuple[int, ...] | None:
 
 
 def in_run_precision(tree: PyTree) -> PyTree:
-    """The tree with NumPy's 64-bit numbers converted to 32 bits, with a warning, unless JAX is set to 64 bits."""
+    """The tree with 64-bit numbers converted to 32 bits, with a warning, unless JAX is set to 64 bits.
+
+    Integers that do not fit become floats.
+    """
+
+    def narrowed(leaf: Any) -> Any:
+        array = np.asarray(float(leaf)) if type(leaf) is int else leaf
+        return array.astype(np.complex64 if np.iscomplexobj(array) else np.float32)
+
     warn_if_narrowed(tree)
-    return jax.tree.map(lambda a: a.astype(jax.dtypes.canonicalize_dtype(a.dtype)) if _is_wide(a) else a, tree)
+    return jax.tree.map(lambda leaf: narrowed(leaf) if _is_wide(leaf) else leaf, tree)
 
 
-def as_arrays(tree: PyTree) -> PyTree:
-    """Turn each list of numbers into an array, nested lists too, and apply `in_run_precision`."""
-    tree = jax.tree.map(lambda a: np.asarray(a) if _is_list_of_numbers(a) else a, tree, is_leaf=_is_list_of_numbers)
-    return in_run_precision(tree)
+def as_numpy(value: Any) -> np.ndarray:
+    """Any array-like as a NumPy array, without loss. Masked and missing entries become NaN.
+
+    **Raises:** `ValueError` or `TypeError` for rows of different lengths, and for a tracer.
+    """
+    if np.ma.is_masked(value) and value.dtype.kind in "biufc":
+        return np.ma.filled(value.astype(np.result_type(value.dtype, np.float32)), np.nan)
+    array = np.asarray(value)
+    if array.dtype == object and array.size:  # columns of mixed or nullable types, integers beyond 64 bits
+        if hasattr(value, "isna"):
+            array = np.where(np.asarray(value.isna()), np.nan, array)
+        if all(isinstance(entry, numbers.Real | decimal.Decimal | np.bool_) for entry in array.flat):
+            return array.astype(np.float64)
+    return array
+
+
+def as_unrounded_arrays(tree: PyTree, *, foreign: bool = True) -> PyTree:
+    """Turn each list of numbers into an array, nested lists too; with `foreign`, pandas objects and their like too."""
+
+    def converted(leaf: Any) -> Any:
+        if _is_list_of_numbers(leaf) or isinstance(leaf, np.ma.MaskedArray):
+            return as_numpy(leaf)
+        if foreign and _is_foreign(leaf) and (array := as_numpy(leaf)).dtype.kind in "biufc":
+            return array
+        return leaf
+
+    return jax.tree.map(converted, tree, is_leaf=_is_list_of_numbers)
+
+
+def as_arrays(tree: PyTree, *, foreign: bool = True) -> PyTree:
+    """`as_unrounded_arrays`, and then `in_run_precision`."""
+    return in_run_precision(as_unrounded_arrays(tree, foreign=foreign))
+
+
+def has_foreign_arrays(tree: PyTree) -> bool:
+    """Whether a tree holds pandas objects or their like."""
+    return any(map(_is_foreign, jax.tree.leaves(tree)))
 
 
 def as_floats(
@@ -91,18 +190,22 @@ def as_floats(
     **Raises:** `InputError` for anything but an array of numbers, for another number of axes, and for no entries.
     """
     array = value
-    if not isinstance(value, jax.Array | np.ndarray):  # tracers are JAX arrays
+    if not isinstance(value, jax.Array):  # tracers are JAX arrays
         try:
-            array = np.asarray(value)
-            array = array.astype(jax.dtypes.canonicalize_dtype(array.dtype))
+            array = as_numpy(value)
         except (ValueError, TypeError):  # rows of different lengths, no numbers
             raise InputError(argument, trees.describe(value), expected) from None
-    if jnp.issubdtype(array.dtype, jnp.integer):
-        array = array.astype(jax.dtypes.canonicalize_dtype(float))
+    # Lists, numbers and integers have no precision of their own: only a loss of their variation is worth a warning.
+    if jnp.issubdtype(array.dtype, jnp.integer) or (array.dtype in _WIDE and not isinstance(value, np.ndarray)):
+        wide = array if isinstance(array, jax.Array) else array.astype(np.result_type(array.dtype, np.float64))
+        for message in coarse_columns(wide):
+            _warn(message)
+        array = wide.astype(jax.dtypes.canonicalize_dtype(np.result_type(wide.dtype, np.float64)))
     kind = jnp.inexact if complex else jnp.floating
     if not jnp.issubdtype(array.dtype, kind) or (ndim is not None and array.ndim != ndim) or 0 in array.shape:
         raise InputError(argument, trees.describe(value), expected)
     if finite:
+        _refuse_masked(argument, value)
         check_finite(argument, array)
     return in_run_precision(array)
 
@@ -110,17 +213,21 @@ def as_floats(
 def as_float64(argument: str, value: Any, expected: str, *, ndim: int | None = None) -> np.ndarray:
     """Finite real data as NumPy's float64, for work on the host. Arguments and errors are those of `as_floats`."""
     try:
-        array = np.asarray(value)
+        array = as_numpy(value)
     except (ValueError, TypeError):  # rows of different lengths, or a tracer
         raise InputError(argument, trees.describe(value), expected) from None
     if array.dtype.kind not in "biuf" or not array.size or ndim not in (None, array.ndim):
         raise InputError(argument, trees.describe(array if array.ndim else value), expected)
-    if np.ma.is_masked(value):
-        raise InputError(argument, f"{np.ma.count_masked(value)} masked entries", "a number in every place")
+    _refuse_masked(argument, value)
     if not np.isfinite(array).all():
         place = np.argwhere(~np.isfinite(np.atleast_1d(array)))[0]
         raise InputError(argument, f"{np.atleast_1d(array)[*place]} at {place.tolist()}", "finite numbers")
     return array.astype(np.float64)
+
+
+def _refuse_masked(argument: str, value: Any) -> None:
+    if np.ma.is_masked(value):
+        raise InputError(argument, f"{np.ma.count_masked(value)} masked entries", "a number in every place")
 
 
 def check_numbers(name: str, tree: PyTree) -> None:
@@ -143,7 +250,7 @@ def check_finite(name: str, tree: PyTree) -> None:
 
 def _check(name: str, tree: PyTree, *, finite: bool) -> None:
     for path, leaf in jax.tree_util.tree_leaves_with_path(tree):
-        if isinstance(leaf, jax.core.Tracer) or not trees.is_floating(leaf):
+        if isinstance(leaf, jax.core.Tracer) or _is_foreign(leaf) or not trees.is_floating(leaf):
             continue
         if isinstance(leaf, jax.Array) and not leaf.is_fully_addressable:
             continue

@@ -13,7 +13,7 @@ from jaxtyping import Array, Float, PyTree
 
 from . import trees
 from .errors import InputError, check_choice, check_flag, check_positive, guard, is_traced
-from .inputs import as_arrays, as_floats, check_finite, check_no_nan
+from .inputs import as_floats, as_unrounded_arrays, check_no_nan
 from .squares import LeastSquares
 from .tracing.program import trace
 
@@ -77,7 +77,8 @@ class Residuals(LeastSquares):
         check_positive("loss_scale", loss_scale)
         if targets is not None:
             targets = _data("targets", targets, "an array of numbers", is_complex=True)
-            inputs = jax.tree.map(lambda a: _data("inputs", a, "arrays of numbers", is_complex=True), as_arrays(inputs))
+            inputs = as_unrounded_arrays(inputs)
+            inputs = jax.tree.map(lambda a: _data("inputs", a, "arrays of numbers", is_complex=True), inputs)
         if sigma is not None:
             sigma = _data("sigma", sigma, "a positive number, or one for each target")
             if np.ndim(sigma) and (targets is None or np.shape(sigma) != np.shape(targets)):
@@ -187,6 +188,4 @@ def _check_squares(targets: Any, sigma: Any) -> None:
 
 
 def _data(name: str, value: Any, expected: str, *, is_complex: bool = False) -> Any:
-    array = as_floats(name, value, expected, complex=is_complex, finite=False)
-    check_finite(name, array)
-    return array
+    return as_floats(name, value, expected, complex=is_complex)
