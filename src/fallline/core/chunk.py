@@ -19,7 +19,7 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from . import trees
-from .calls import Calls, strong
+from .calls import Calls, laps_between, strong, with_laps
 from .compiling import QuickProgram
 from .problem import Problem
 from .solver import Solver, begin
@@ -77,6 +77,7 @@ class Carry(eqx.Module):
     loop_calls: Calls  # oracle calls for the loop's own measurements
     rows: Array  # (capacity + 1, quantities): the records of this chunk; the last row takes what is not kept
     last_finite: Any  # the last point known to be finite, if `keep_last_finite`; else None
+    laps: Array  # how often each of the state's counts has wrapped around
 
 
 class Plan(eqx.Module):
@@ -143,8 +144,9 @@ def _all_finite(measures: dict[str, Array]) -> Array:
     return functools.reduce(jnp.logical_and, map(jnp.isfinite, measures.values()))
 
 
-def _row(plan: Plan, state: Any, measures: dict[str, Array], dtype: Any) -> Array:
-    columns = [measures[name] if name in measures else attrgetter(name)(state) for name in plan.record]
+def _row(plan: Plan, state: Any, own: Calls, measures: dict[str, Array], dtype: Any) -> Array:
+    known = measures | {f"calls.{oracle}": count for oracle, count in own.counts.items()}
+    columns = [known[name] if name in known else attrgetter(name)(state) for name in plan.record]
     return jnp.stack([c.astype(dtype) for c in columns]) if columns else jnp.zeros(0, dtype)
 
 
@@ -153,6 +155,7 @@ def _judge(
     settings: Settings,
     monitor: Monitor,
     state: Any,
+    own: Calls,
     loop_calls: Calls,
     measures: dict[str, Array],
     before: dict[str, Array],
@@ -170,7 +173,7 @@ def _judge(
         code = jnp.where(code <= -_STALL, encode(Ending.STALLED), code)
     bound = problem.lower_bound
     bound = None if bound is None else jnp.asarray(bound)
-    seen = Seen(measures, bound, state.calls + loop_calls, state.calls, problem.prices, seconds)
+    seen = Seen(measures, bound, own + loop_calls, own, problem.prices, seconds)
     memories: list[Any] = []
     for index in reversed(range(len(settings.rules))):
         rule = settings.rules[index]
@@ -201,10 +204,14 @@ def start(
     memory = tuple(rule_memory(rule, dtype) for rule in settings.rules)
     nothing = {name: jnp.asarray(jnp.nan, dtype) for name in measures}
     monitor = Monitor(jnp.int32(Ending.RUNNING), memory, None)
-    monitor = _judge(problem, settings, monitor, state, loop_calls, measures, nothing, jnp.zeros((), dtype))
+    monitor = _judge(
+        problem, settings, monitor, state, state.calls, loop_calls, measures, nothing, jnp.zeros((), dtype)
+    )
     rows = jnp.full((capacity + 1, len(plan.record)), jnp.nan, dtype)
     last = trees.copy_tree(x) if plan.keep_last_finite else None
-    return Carry(state, jnp.int32(0), monitor, loop_calls, rows, last), _row(plan, state, measures, dtype)
+    laps = jnp.zeros(len(state.calls.counts), jnp.int32)
+    carry = Carry(state, jnp.int32(0), monitor, loop_calls, rows, last, laps)
+    return carry, _row(plan, state, state.calls, measures, dtype)
 
 
 def take_step(
@@ -221,6 +228,8 @@ def take_step(
         name = next(iter(new))
         raise TypeError(f"{solver.name}.step counts the oracle {name!r}: let its init begin with Calls({name}=0)")
     state = trees.cast_like(state, carry.state)
+    laps = carry.laps + laps_between(carry.state.calls, state.calls)
+    own = with_laps(state.calls, laps, dtype)
     # Before a run ends as stalled, the host asks the method whether it only pauses. Without a host nobody can ask,
     # so a method that may pause is never marked stalled.
     may_stall = not (plan.keep_last_finite and solver.may_pause(state))
@@ -228,7 +237,7 @@ def take_step(
     measured = state_measures(problem, state)
     if measured:
         before, (measures, _) = measure(problem, carry.state, dtype)[0], measure(problem, state, dtype)
-        monitor = _judge(problem, settings, monitor, state, loop_calls, measures, before, seconds, may_stall)
+        monitor = _judge(problem, settings, monitor, state, own, loop_calls, measures, before, seconds, may_stall)
     else:
         # Measuring costs oracle calls here, so it happens only at steps that are recorded.
         assert monitor.measures is not None
@@ -237,7 +246,7 @@ def take_step(
         def measure_and_judge() -> tuple[Monitor, Calls]:
             measures, calls = measure(problem, state, dtype)
             paid = strong(loop_calls + calls)
-            return _judge(problem, settings, monitor, state, paid, measures, before, seconds, may_stall), paid
+            return _judge(problem, settings, monitor, state, own, paid, measures, before, seconds, may_stall), paid
 
         if due is None:
             monitor, loop_calls = measure_and_judge()
@@ -255,7 +264,11 @@ def take_step(
     if plan.keep_last_finite:
         finite = monitor.code != encode(Ending.DIVERGED)
         last = choose(finite if measured or due is None else finite & due, state.x, last)
-    return Carry(state, step, monitor, loop_calls, carry.rows, last), _row(plan, state, measures, dtype), kept
+    return (
+        Carry(state, step, monitor, loop_calls, carry.rows, last, laps),
+        _row(plan, state, own, measures, dtype),
+        kept,
+    )
 
 
 def advance(
@@ -310,6 +323,7 @@ class Outcome(NamedTuple):
     calls: Calls
     ending: Array
     test: Array
+    laps: Array
 
 
 def settle(problem: Problem, carry: Carry) -> Outcome:
@@ -328,7 +342,7 @@ def settle(problem: Problem, carry: Carry) -> Outcome:
     measures, aux, more = jax.lax.cond(lost, before, lambda: (reached, aux, strong(more)))
     calls = carry.state.calls + carry.loop_calls + more
     state = eqx.tree_at(lambda s: s.x, carry.state, x)
-    return Outcome(state, measures, aux, calls, jnp.where(lost, Ending.DIVERGED, ending), test)
+    return Outcome(state, measures, aux, calls, jnp.where(lost, Ending.DIVERGED, ending), test, carry.laps)
 
 
 @functools.partial(jax.jit, static_argnames=("static", "plan", "steps", "rows"))

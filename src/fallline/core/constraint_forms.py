@@ -42,8 +42,6 @@ def with_constraints(
     if not isinstance(problem, Problem):
         problem = Objective(problem, args, has_aux=has_aux)
     items = list(constraints) if isinstance(constraints, list | tuple) else [constraints]
-    if not items:
-        raise InputError("constraints", "an empty list", _FORMS)
     rows, least, most = [], [], []
     for i, item in enumerate(items):
         place = "constraints" if len(items) == 1 else f"constraints[{i}]"

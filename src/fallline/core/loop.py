@@ -21,7 +21,7 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from . import pacing, trees
-from .calls import Calls
+from .calls import COST, Calls, exact, saturated
 from .checkpoint import Checkpoint, Keeper
 from .chunk import (
     Carry,
@@ -42,6 +42,7 @@ from .history import History
 from .host_calls import host_errors
 from .hosts import Hosts, is_spread
 from .memory import check_allocation
+from .prepared import Prepared
 from .problem import Problem
 from .progress import Bar, Progress, check_progress, compile_clock, interruptible, warn_if_uninterruptible
 from .records import in_words
@@ -60,7 +61,7 @@ _SNAPSHOT_SECONDS = 3.0
 
 
 def run(
-    problem: Problem | Callable[..., Any],
+    problem: Problem | Prepared | Callable[..., Any],
     x0: PyTree,
     solver: Solver,
     *,
@@ -132,7 +133,7 @@ class _Run:
             status,
             step,
             history,
-            end.calls,
+            saturated(end.calls, end.state.calls, end.laps),
             state=end.state,
             aux=end.aux,
         )
@@ -209,7 +210,7 @@ class _Run:
                         kept = {"carry": carry, "history": history.table(), "seconds": seconds}
                         keeper.save(step, kept, write=hosts.is_primary)
 
-        account, cause = [carry.state.calls, carry.loop_calls, check_calls], ""
+        account, cause = [exact(carry.state.calls, carry.laps), carry.loop_calls, check_calls], ""
         measures, aux, more = (None, None, Calls()) if code == encode(Ending.DIVERGED) else self._finish(carry.state)
         account.append(more)
         if measures is None or not _is_finite(measures):
@@ -227,17 +228,22 @@ class _Run:
         columns = {name: table[:, i] for i, name in enumerate(self.plan.record)}
         status = Status(np.int32(ending), np.int32(step), np.int32(test), self.names, self.solver.name, cause)
         elapsed = time.perf_counter() - clock
+        # The state's own counts are exact too.
+        state = (
+            eqx.tree_at(lambda s: s.calls, carry.state, account[0]) if np.any(np.asarray(carry.laps)) else carry.state
+        )
         return Solution(
-            self.rebuild(carry.state.x),
+            self.rebuild(state.x),
             measures,
             status,
             np.int32(step),
             {**columns, "step": numbers * every},
-            jax.tree.map(np.int32, sum((jax.tree.map(int, calls) for calls in account), start=Calls())),
+            sum(account, start=Calls(**dict.fromkeys(COST, np.int32(0)))),
             seconds=elapsed,
             compile_seconds=min(elapsed, compile_clock.seconds - compiled_before),
-            state=carry.state,
+            state=state,
             aux=aux,
+            warnings=_doubts(measures, columns),
         )
 
     def _begin(self, saved: Resumed | None) -> tuple[Carry, History, float]:
@@ -323,6 +329,16 @@ class _Run:
             problem=self.problem,
             solver=self.solver,
         )
+
+
+def _doubts(measures: dict[str, Any], records: dict[str, np.ndarray]) -> tuple[str, ...]:
+    """A warning where a run without constraints has ended far above its initial value."""
+    if "value" not in records or "infeasibility" in measures:
+        return ()
+    initial, final = float(records["value"][0]), float(measures["value"])
+    if not final > initial + abs(initial):
+        return ()
+    return (f"the value rose from {initial:.3g} to {final:.3g}: the step size may be too large for its scale",)
 
 
 def _is_finite(measures: dict[str, Any]) -> bool:

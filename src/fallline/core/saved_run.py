@@ -77,6 +77,10 @@ def read_run(path: Path) -> SavedRun:
         history = _history(arrays["['history'][0]"], arrays["['history'][1]"], steps, about)
         counts = [(_COUNT.fullmatch(name), array) for name, array in carry.items()]
         calls = sum((Calls(**{found[1]: _integer(n)}) for found, n in counts if found), start=Calls())
+        if ".laps" in carry:
+            own = sorted(found[1] for found, _ in counts if found and found[0].startswith(".state"))
+            require(carry[".laps"].shape == (len(own),) and carry[".laps"].dtype.kind == "i", "laps of the counts")
+            calls += Calls(**{name: 2**32 * int(n) for name, n in zip(own, carry[".laps"], strict=True)})
         point = {parts[2:]: a for name, a in carry.items() if (parts := path_parts(name))[:2] == ("state", "x")}
         require(point and all(jnp.issubdtype(a.dtype, jnp.inexact) for a in point.values()), "a point")
         return SavedRun(_nested(point), steps, float(seconds), calls, history, carry, path, version, about)

@@ -11,11 +11,12 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
-from . import inputs, trees
-from .binding import bind, check_needs
+from . import trees
+from .binding import check_needs
 from .chunk import Plan, Settings, start
-from .errors import InputError, check_count, check_flag, is_inside_jit, is_traced
-from .problem import Objective, Problem
+from .errors import InputError, check_count, is_inside_jit, is_traced
+from .prepared import Prepared, prepare_problem
+from .problem import Problem
 from .solver import Solver, with_array_numbers
 from .stopping import StoppingRule
 
@@ -54,7 +55,7 @@ class Setup:
 
 
 def prepare(
-    problem: Problem | Callable[..., Any],
+    problem: Problem | Prepared | Callable[..., Any],
     x0: PyTree,
     solver: Solver,
     args: tuple,
@@ -67,6 +68,8 @@ def prepare(
 ) -> Setup:
     """Check the arguments, which are those of `minimize`, and trace the user's function.
 
+    With a problem that is `Prepared` already, `x0` is a point of its arrays.
+
     **Raises:** `InputError` where an argument cannot be used.
     """
     if is_traced((steps, every)):
@@ -76,11 +79,12 @@ def prepare(
         raise InputError("steps", steps, f"at most {_MOST_STEPS}: the step counter has 32 bits")
     if not isinstance(solver, Solver):
         raise InputError("solver", type(solver).__name__, "a fallline solver; wrap Optax ones in optimizer(...)")
-    check_flag("has_aux", has_aux)
-    x, rebuild = inputs.split(x0)
-    bound = bind(problem, x, rebuild, args=args, has_aux=has_aux, needs=solver.needs)
+    if isinstance(problem, Prepared):
+        prepared = problem.at(x0)
+    else:
+        prepared = prepare_problem(problem, x0, args=args, has_aux=has_aux, needs=solver.needs)
+    x, rebuild, bound, label = prepared.x, prepared.rebuild, prepared.problem, prepared.declared.label
     check_needs(solver, bound)
-    label = problem.label if isinstance(problem, Problem) else Objective(problem).label
     random = solver.random or bool(bound.random)
     key = check_key(key, solver.name if solver.random else label) if random else None
     if every is None:

@@ -11,14 +11,15 @@ import numpy as np
 from jaxtyping import PyTree
 
 from .calls import Calls
-from .errors import RunError
+from .errors import RunError, is_traced
 from .records import aligned, in_words
+from .result import Quality, Result
 from .status import Status
 
 __all__ = ["Solution"]
 
 
-class Solution(eqx.Module):
+class Solution(eqx.Module, Result):
     """The result of a run. It is a pytree: `jit` can return it and `vmap` can batch it.
 
     **Fields:**
@@ -38,6 +39,7 @@ class Solution(eqx.Module):
       solver of `minimize` gives them, outside `jit`.
     - `lanes`: of a sweep what tells its solvers apart, one text for each.
     - `minima`: of a run from several starts the certificates of the distinct minima, the lowest first.
+    - `success`: whether the run converged; `warnings`: reasons to doubt `x`; `quality`: the final and initial value.
     """
 
     x: PyTree
@@ -54,6 +56,17 @@ class Solution(eqx.Module):
     uncertainty: Any = eqx.field(static=True, default=None)
     minima: tuple[Any, ...] = eqx.field(static=True, default=())
     lanes: tuple[str, ...] = eqx.field(static=True, default=())
+    warnings: tuple[str, ...] = eqx.field(static=True, default=())
+
+    @property
+    def quality(self) -> Quality | None:
+        """The first of the measures at `x`, beside the same at the initial point; None where that is not known."""
+        name = next((name for name in ("value", *self.measures) if name in self.measures), None)
+        if name is None or name not in self.history or is_traced(self.measures) or np.ndim(self.measures[name]):
+            return None
+        return Quality(
+            name.replace("_", " "), float(self.measures[name]), float(self.history[name][0]), "initial point"
+        )
 
     @property
     def value(self) -> Any:
@@ -89,7 +102,7 @@ class Solution(eqx.Module):
             lines += self._table()
         if self.seconds is not None and self.compile_seconds is not None:
             lines.append(f"{self.seconds:.2f} s, of which {self.compile_seconds:.2f} s compiling")
-        return "\n".join(lines)
+        return "\n".join(lines) if is_traced(self.status) or np.ndim(self.status.code) else self.summary(*lines)
 
     def _table(self) -> list[str]:
         """A line for each solver of a sweep, the lowest median marked."""

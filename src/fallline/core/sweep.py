@@ -27,6 +27,7 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from . import inputs, pacing, trees
+from .calls import Calls, exact
 from .chunk import Carry, Outcome, Plan, Settings, settle, start, take_step
 from .errors import InputError
 from .history import MOST_RECORDS, History
@@ -327,7 +328,9 @@ class _Lanes:
             lanes(ending), lanes(steps), lanes(np.asarray(end.test)), self.setup.names, self.setup.solver.name
         )
         elapsed = time.perf_counter() - clock
-        problem, own = self.setup.problem, jax.tree.map(np.asarray, end.state.calls)
+        problem, own = self.setup.problem, exact(end.state.calls, end.laps)
+        # What the loop itself has asked is the rest; the difference is right also where both counts have wrapped.
+        rest = {name: np.asarray(n - end.state.calls.counts.get(name, 0)) for name, n in end.calls.counts.items()}
         priced = own.counts.keys() <= problem.prices.keys()
         return Sweep(
             self.setup.rebuild(lanes(end.state.x)),
@@ -335,7 +338,7 @@ class _Lanes:
             status,
             lanes(steps),
             history,
-            jax.tree.map(np.asarray, lanes(end.calls)),
+            jax.tree.map(np.asarray, lanes(own + Calls(**rest))),
             seconds=elapsed,
             compile_seconds=min(elapsed, compile_clock.seconds - compiled_before),
             state=lanes(end.state),
