@@ -5,6 +5,7 @@ import importlib
 import importlib.util
 import inspect
 import itertools
+import json
 import multiprocessing
 import pkgutil
 import re
@@ -285,6 +286,20 @@ def changelog():
     yield (ROOT / "CHANGELOG.md").read_text("utf-8")
 
 
+def benchmark(name):
+    """The recorded results of a benchmark, such as "solvers/nist", as tables with their command and hardware."""
+    found = json.loads((ROOT / "benchmarks" / "results" / f"{name}.json").read_text("utf-8"))
+    for title, rows in found["tables"].items():
+        first = next(iter(rows.values()))
+        columns = list(first) if isinstance(first, dict) else [""]
+        yield f"\n| {' | '.join([title, *columns])} |\n|{'---|' * (len(columns) + 1)}\n"
+        for label, row in rows.items():
+            cells = row.values() if isinstance(row, dict) else [row]
+            yield f"| {' | '.join([label, *(f'{c:.3g}' if isinstance(c, float) else str(c) for c in cells)])} |\n"
+    machine = found["hardware"]
+    yield f"\nMeasured by `{found['command']}` on {machine['cores']} cores ({machine['processor']}).\n"
+
+
 def filled(text):
     """The text of a committed page with what is drawn from the package.
 
@@ -295,6 +310,7 @@ def filled(text):
         place = f"<!-- {part.__name__} -->"
         if place in text:
             text = text.replace(place, "".join(part()))
+    text = re.sub(r"<!-- benchmark (\S+) -->", lambda found: "".join(benchmark(found[1])), text)
     return text.replace("\n  name: python3\n", f"\n  name: python3\n  runs: {hash_behind(code_of(text))}\n", 1)
 
 

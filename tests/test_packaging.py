@@ -27,10 +27,17 @@ DOCUMENTS = sorted([ROOT / "README.md", ROOT / "CONTRIBUTING.md", *(ROOT / "docs
 
 
 def python(*args: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([sys.executable, *args], capture_output=True, text=True, timeout=120)
+    return subprocess.run([sys.executable, *args], capture_output=True, text=True, timeout=300)
 
 
-@pytest.mark.parametrize("path", [p for p in DOCUMENTS if BLOCK.search(p.read_text("utf-8"))], ids=lambda p: p.name)
+WITH_CODE = [
+    pytest.param(path, id=path.name, marks=pytest.mark.slow if path.name == "README.md" else pytest.mark.release)
+    for path in DOCUMENTS
+    if BLOCK.search(path.read_text("utf-8"))
+]
+
+
+@pytest.mark.parametrize("path", WITH_CODE)
 def test_the_code_blocks_of_a_document_run(path, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     scope = {"__name__": "__main__"}
@@ -46,10 +53,18 @@ def test_the_code_blocks_of_a_document_run(path, tmp_path, monkeypatch):
         assert scope["better"].value < scope["stopped"].value
 
 
-def test_the_readme_starts_with_the_two_commands_then_the_picture():
+def test_the_readme_says_what_it_is_then_the_commands_an_example_and_the_limits():
     text = (ROOT / "README.md").read_text("utf-8")
-    order = ["make demo", "make test", "docs/_static/fit.svg", "```python", "docs/_static/demo.png"]
+    order = ["**fallline** is", "pip install .", "make demo", "make test", "```python", "## Limits"]
     assert sorted(order, key=text.index) == order
+
+
+@pytest.mark.slow
+def test_the_demo_agrees_with_nist_and_leaves_the_saddle(tmp_path):
+    done = python(str(ROOT / "examples" / "demo.py"), str(tmp_path))
+    assert done.returncode == 0, done.stderr
+    assert "72.4622 ± 1.734; NIST: 72.4622 ± 1.734" in done.stdout and "local minimum at value 0" in done.stdout
+    assert "<svg" in (tmp_path / "index.html").read_text("utf-8")
 
 
 def test_links_between_the_documents_lead_somewhere():

@@ -344,8 +344,8 @@ def test_negative_curvature_outranks_a_bound_that_is_met_to_tolerance():
         problem = fl.Objective(fn, (np.float32(4e-3),), lower_bound=0)
         at = fl.certify(problem, np.float32([100, 0]))
         assert at.verdict is Verdict.STRICT_SADDLE
-        low = fl.Objective(fn, (np.float32(1e-3),), lower_bound=0)  # its curvature counts as zero beside the other
-        assert fl.certify(low, np.float32([100, 0])).verdict is Verdict.SECOND_ORDER_STATIONARY
+        low = fl.Objective(fn, (np.float32(1e-3),), lower_bound=0)  # the other variable's curvature does not hide it
+        assert fl.certify(low, np.float32([100, 0])).verdict is Verdict.STRICT_SADDLE
         assert fl.certify(low, np.float32([100, 1])).verdict is Verdict.GLOBAL_MINIMUM
 
 

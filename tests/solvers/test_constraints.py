@@ -83,7 +83,7 @@ def test_a_derivative_at_a_bound_that_is_only_just_met_warns(x64, monkeypatch):
 
 def test_a_feasible_end_is_better_than_lower_ones_that_are_not(x64, monkeypatch):
     """x³ − 3x = 3 has one root, at 2.1038. Runs from the left end at the hump at −1."""
-    monkeypatch.setattr(sys.modules["fallline.solvers.minimize"], "_MOST_MINIMA", 2)
+    monkeypatch.setattr(sys.modules["fallline.solvers.multistart"], "_MOST_MINIMA", 2)
     starts = np.array([[-1.5, 1], [-1.1, 0], [3, 1]])
     found = fl.minimize(
         lambda x: x[0] + x[1] ** 2, [-1.8, 2], constraints=lambda x: x[0] ** 3 - 3 * x[0] - 3, lower=-2, starts=starts
@@ -203,6 +203,12 @@ def test_units_of_points_and_inequalities_do_not_matter_in_32_bits():
         np.testing.assert_allclose(found.x / size, lowest, atol=1e-4)
 
 
+@pytest.mark.parametrize("nothing", [(), []])
+def test_an_empty_sequence_means_no_constraints(nothing):
+    found = fl.minimize(lambda x: jnp.sum((x - 1) ** 2), np.zeros(2), constraints=nothing)
+    assert found.status.converged and found.certificate.infeasibility is None
+
+
 def test_what_the_objective_returns_beside_its_value():
     found = fl.minimize(lambda x: (x @ x, 2 * x), np.ones(2), has_aux=True, constraints=lambda x: x[0] - 0.5)
     np.testing.assert_allclose(found.aux, [1, 0], atol=1e-5)
@@ -214,7 +220,6 @@ def test_what_the_objective_returns_beside_its_value():
         (3.0, "constraints: got float"),
         (lambda x: x[0] > 1, "returning true or false; .* NonlinearConstraint"),
         (NonlinearConstraint(lambda x: x, 2, 1), "constraints: got the limits 2 and 1"),
-        ([], "an empty list"),
         (LinearConstraint(np.ones((1, 3)), 0, 0), "2 columns"),
         ({"type": "equal", "fun": abs}, "'eq' or 'ineq'"),
         (lambda x: x @ np.ones(3), "which fails at x0"),

@@ -22,7 +22,7 @@ MOVED_MODULES: dict[str, str] = {
     "front.measuring": "diagnosis.measurements",
     "front.minimize": "solvers.minimize",
     "front.monitor": "diagnosis.monitor",
-    "front.nearby": "certification.local_tests",
+    "front.nearby": "certification.newton_step",
     "front.race": "solvers.race",
     "front.registry": "claims.registry",
     "front.saving": "solvers.saving",

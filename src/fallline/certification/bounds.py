@@ -13,7 +13,7 @@ from jaxtyping import Array, PyTree
 from ..core import inputs, trees
 from ..core.errors import InputError, is_traced
 from ..core.problem import Errors, Problem
-from .local_tests import first_order
+from .newton_step import first_order
 
 __all__ = ["Box", "flat_bounds", "held_at_start"]
 
@@ -90,38 +90,31 @@ def _flat(name: str, given: PyTree, x: PyTree, without: float, kinds: str = "fiu
 class Box:
     """A point within bounds, and the problem of its free coordinates.
 
-    A coordinate is held where the objective pushes against its bound, or where the bounds are equal. The problem counts
-    the free ones in these `units`.
+    A coordinate is held where the objective pushes against its bound, or where the bounds are equal.
     """
 
-    def __init__(self, problem: Problem, x: PyTree, lower: np.ndarray, upper: np.ndarray, units: Any = 1.0):
+    def __init__(self, problem: Problem, x: PyTree, lower: np.ndarray, upper: np.ndarray):
         self.whole, self.lower, self.upper = x, lower, upper
         value, gradient, flat = first_order(problem, x, np.zeros_like(lower))
         self.value, self.flat, gradient = float(value), np.asarray(flat), np.asarray(gradient)
         pushed = ((self.flat <= lower) & (gradient > 0)) | ((self.flat >= upper) & (gradient < 0))
         held = pushed | (lower == upper)
-        self.places, self.units = np.flatnonzero(~held), np.asarray(units, self.flat.dtype)
-        self.start = self.flat[~held] / self.units
-        self.room = np.minimum(self.flat - lower, upper - self.flat)[~held] / self.units
+        self.places = np.flatnonzero(~held)
+        self.start = self.flat[~held]
+        self.room = np.minimum(self.flat - lower, upper - self.flat)[~held]
         names = trees.coordinate_names(x)
         self.multipliers = {names[i]: float(gradient[i]) for i in np.flatnonzero(pushed & (lower < upper))}
-        self.problem = Restricted(problem, x, self.places, lower[~held], upper[~held], self.units)
+        self.problem = Restricted(problem, x, self.places, lower[~held], upper[~held])
 
     def complete(self, facts: dict[str, Any]) -> dict[str, Any]:
         """The facts of a certificate, with the way out as a direction of the whole point."""
         facts = {"value": self.value, "gradient_norm": 0.0, **facts, "multipliers": self.multipliers}
         if facts.get("step") is not None:
             change = np.zeros_like(self.flat)
-            change[self.places] = self.units * (facts["step"] * np.asarray(facts["direction"]))
+            change[self.places] = facts["step"] * np.asarray(facts["direction"])
             change = np.clip(self.flat + change, self.lower, self.upper) - self.flat
             length = float(np.linalg.norm(change))
             facts |= {"step": length, "direction": trees.unflatten(change / length, self.whole)}
-        for name, unit in (
-            ("distance", np.max(self.units, initial=0)),
-            ("smooth_radius", np.min(self.units, initial=1)),
-        ):
-            if facts.get(name) is not None:
-                facts[name] *= float(unit)
         return facts
 
 
@@ -136,11 +129,10 @@ class Restricted(Problem):
     places: Any  # of the free coordinates in the flat point
     lower: Any
     upper: Any
-    units: Any
 
     def embed(self, x: Array) -> PyTree:
         """The whole point."""
-        inside = jnp.clip(self.units * x, self.lower, self.upper)
+        inside = jnp.clip(x, self.lower, self.upper)
         return trees.unflatten(trees.flatten(self.whole).at[self.places].set(inside), self.whole)
 
     def value(self, x: PyTree) -> Array:
@@ -148,15 +140,15 @@ class Restricted(Problem):
 
     def value_and_gradient(self, x: PyTree) -> tuple[Array, PyTree]:
         value, gradient = self.inner.value_and_gradient(self.embed(x))
-        return value, self.units * trees.flatten(gradient)[self.places]
+        return value, trees.flatten(gradient)[self.places]
 
     def hessian(self, x: PyTree) -> Callable[[PyTree], PyTree]:
         nothing = jnp.zeros_like(trees.flatten(self.whole))
         product = self.inner.hessian(self.embed(x))
 
         def of_free(v: PyTree) -> Array:
-            image = product(trees.unflatten(nothing.at[self.places].set(self.units * v), self.whole))
-            return self.units * trees.flatten(image)[self.places]
+            image = product(trees.unflatten(nothing.at[self.places].set(v), self.whole))
+            return trees.flatten(image)[self.places]
 
         return of_free
 

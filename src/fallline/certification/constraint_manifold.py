@@ -29,6 +29,7 @@ _UNITS = {
     **dict.fromkeys(("rayleigh", "residual", "lower", "largest", "spread", "curvature_tolerance"), -2),
     **dict.fromkeys(("distance", "smooth_radius"), 1),
 }
+_FAR = 1e3
 _ACTIVE = 0.5  # a coordinate is at its bound within eps to this power, relative to its size
 _PUSHED = 1 / 3  # the same where the objective pushes it there; with little force a barrier leaves it so far away
 
@@ -50,7 +51,7 @@ class Surface:
         high = np.concatenate([np.full(n, np.inf) if upper is None else upper, most[places]])
         self.whole, self.flat, self.value = x, flat, float(value)
 
-        changes = np.linalg.norm(jacobian[:, :n] * np.maximum(np.abs(flat), 1), axis=1)
+        changes = np.linalg.norm(jacobian[:, :n] * _lengths(flat, dtype), axis=1)
         off = rows - np.clip(rows, least, most)
         gaps = np.abs(off) / np.maximum(changes, np.finfo(float).tiny)
         self.gap, worst = float(np.max(gaps, initial=0)), int(np.argmax(gaps))
@@ -62,7 +63,7 @@ class Surface:
 
         # Slacks make all constraints equations. Coordinates next to a bound are moved to it.
         place = np.concatenate([flat, np.clip(rows[places], least[places], most[places])])
-        eps, lengths = np.finfo(dtype).eps, np.maximum(np.abs(place), 1)
+        eps, lengths = np.finfo(dtype).eps, _lengths(place, dtype)
         below, above = place - low, high - place
         room, close = np.minimum(below, above), eps**_ACTIVE * lengths
         reached = room <= np.maximum(close, np.minimum(eps**_PUSHED * lengths, 0.1 * (high - low)))
@@ -70,7 +71,9 @@ class Surface:
         gradient = np.concatenate([gradient, np.zeros(len(places))])
 
         multipliers, forces = _multipliers(jacobian, gradient, at_low, at_high)
-        pushed = np.abs(forces) > 1e3 * eps * np.max(np.abs(gradient), initial=np.finfo(float).tiny)
+        # The force on a slack is in the units of its constraint; on the point it acts through that gradient.
+        levers = np.concatenate([np.ones(n), np.linalg.norm(jacobian[places, :n], axis=1)])
+        pushed = np.abs(forces) * levers > 1e3 * eps * np.max(np.abs(gradient), initial=np.finfo(float).tiny)
         place = np.where(pushed | (room <= close), np.where(at_low, low, np.where(at_high, high, place)), place)
         holds = pushed & (room <= close)
         names = trees.coordinate_names(x)
@@ -103,6 +106,12 @@ class Surface:
             length = float(np.linalg.norm(change))
             facts |= {"step": length, "direction": trees.unflatten(change / length, self.whole)}
         return facts
+
+
+def _lengths(flat: np.ndarray, dtype: Any) -> np.ndarray:
+    """The size of each coordinate, at least 1. Far from the origin only as much of it counts as rounding requires."""
+    sizes = np.abs(flat)
+    return np.maximum(np.clip(sizes, 1, _FAR), sizes * min(1.0, 1e8 * float(np.finfo(dtype).eps)))
 
 
 def _multipliers(jacobian: np.ndarray, gradient: np.ndarray, at_low: Any, at_high: Any) -> tuple[Any, np.ndarray]:

@@ -14,7 +14,7 @@ __all__ = ["Certificate", "Verdict"]
 
 
 class Verdict(enum.StrEnum):
-    """What kind of point it is. `inconclusive` means that the budget was too small to decide."""
+    """What kind of point it is. `inconclusive` means that the evidence or the precision does not suffice."""
 
     NOT_STATIONARY = "not stationary"
     STRICT_SADDLE = "strict saddle"
@@ -32,7 +32,7 @@ class Certificate:
     **The verdict and its reason:** `verdict`, `reason` (one sentence).
 
     **First order:** `value`; `gradient_norm`; `gradient_scale`: the gradient counts as zero at
-    `tolerance` times this, where the scale is ‖H‖ · max(‖x‖, 1).
+    `tolerance` times this, which is at most ‖H‖ · max(‖x‖, 1).
 
     **Second order** (on the complement of the declared symmetry, dimension `dimension`):
     - `rayleigh`: vᵀHv for the unit vector `direction`, and `residual` = ‖Hv − (vᵀHv)v‖: the point has

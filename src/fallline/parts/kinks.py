@@ -23,6 +23,7 @@ from .sampling import unit_vector
 __all__ = ["Kinks", "nearest_kinks"]
 
 _ON = 1e-11  # a kink at this distance, relative to the point's size, counts as being at the point
+_ORDINARY = 100.0  # a size beyond this may be only the distance to the origin, and counts for rounding alone
 _PROBES = 8  # random directions along which the gradients of the gaps are estimated
 
 
@@ -53,7 +54,9 @@ def nearest_kinks(
         return Kinks(0.0, {}, tuple(sorted(set(collected.unknown))))
     dtype = np.dtype(trees.real_dtype(x))
     own = float(np.finfo(dtype).eps)
-    length, smallest = own ** (1 / 3) * size, max(_ON, 16 * (rounding or own)) * size
+    ordinary = float(np.clip(size, 1, _ORDINARY))
+    length = max(own ** (1 / 3) * ordinary, 1e3 * own * size)
+    smallest = max(_ON * ordinary, 16 * (rounding or own) * size)
     seed = np.uint32(random.integers(2**32))
     away, moving = map(np.asarray, _distances(problem, x, seed, dtype.type(length)))
     beyond = float(np.min(away[away > smallest], initial=np.inf))

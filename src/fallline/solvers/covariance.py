@@ -18,8 +18,8 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from ..certification.local_tests import values_along
 from ..certification.spectrum import hessian_rows
+from ..certification.value_search import values_along
 from ..core import trees
 from ..core.compiling import with_problem
 from ..core.problem import Problem

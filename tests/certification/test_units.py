@@ -1,0 +1,109 @@
+"""Verdicts do not depend on the units or the origin of a variable."""
+
+from collections import Counter
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from scipy import optimize
+
+import fallline as fl
+from certification.generated_points import KINDS, generate
+from fallline import Verdict
+
+NOISE, STEPS = np.random.default_rng(0).normal(size=30), np.arange(30.0)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_no_verdict_on_generated_points_is_false(dtype, kind):
+    rng, (right, false), found = np.random.default_rng([len(kind), dtype.itemsize]), KINDS[kind], Counter()
+    for _ in range(15):
+        fn, x, data = generate(rng, kind, dtype)
+        certificate = fl.certify(fn, x, args=(data,))
+        assert certificate.verdict not in false, (str(certificate), x, data)
+        found[certificate.verdict] += 1
+    assert found[right] >= 12, found
+
+
+def test_a_side_minimum_over_unix_time_is_not_called_global(x64):
+    def model(p, t):
+        return p[0] + p[1] * t + p[2] * jnp.sin(p[3] * (t - t[0]))
+
+    y = 20 + 0.5 * STEPS + 0.5 * np.sin(0.9 * STEPS) + 0.02 * NOISE
+    least = optimize.least_squares(lambda p: model(p, STEPS) - y, [20, 0.5, 0.5, 0.9]).cost
+    fit = fl.minimize(fl.Residuals(model, 1.7e9 + STEPS, y), np.array([20 - 0.85e9, 0.5, 0.3, 1.6]))
+    assert fit.status.converged, str(fit.status)
+    assert fit.certificate.verdict is not Verdict.GLOBAL_MINIMUM or float(fit.value) == pytest.approx(least, rel=0.01)
+
+
+@pytest.mark.parametrize("noise", [0.0, 0.1])
+@pytest.mark.parametrize("origin", [2000.0, 2.46e6, 1.7e9])
+def test_a_line_that_is_tilted_about_its_center_is_not_stationary(x64, origin, noise):
+    """The gradient is tiny for the curvature, and the direction of the error is flat to working precision."""
+    y = 20 + 0.5 * STEPS + noise * NOISE
+    problem = fl.Residuals(lambda p, t: p[0] + p[1] * t, origin + STEPS, y)
+    tilted = np.array([y.mean() - 0.4 * (origin + STEPS.mean()), 0.4])
+    assert fl.certify(problem, tilted).verdict is Verdict.NOT_STATIONARY
+
+
+def test_tiny_coefficients_that_are_a_fifth_off_are_not_stationary(x64):
+    rows = 1e7 * np.random.default_rng(1).normal(size=(30, 2))
+    y = rows @ [3e-7, -2e-7] + 0.1 * NOISE
+    problem, best = fl.Residuals(lambda p, rows: rows @ p, rows, y), np.linalg.lstsq(rows, y)[0]
+    assert fl.certify(problem, best).verdict is Verdict.LOCAL_MINIMUM
+    assert fl.certify(problem, 1.2 * best).verdict is Verdict.NOT_STATIONARY
+
+
+def test_on_a_kink_a_wrong_bias_is_seen(x64):
+    """Every prediction is some 290,000 too high: the last bias alone removes over 99% of the loss."""
+    years = np.arange(1990.0, 2021, 5)
+    prices = 2e5 + 8e3 * np.maximum(years - 2002, 0)
+
+    def loss(p):
+        return jnp.mean((p[2] * jax.nn.relu(p[0] * years + p[1]) + p[3] - prices) ** 2)
+
+    point = np.array([1, -2005, 8e3, 5e5])
+    assert loss(point - [0, 0, 0, 2.9e5]) < 0.01 * loss(point)
+    found = fl.certify(loss, point)
+    assert found.verdict is Verdict.NOT_STATIONARY
+    assert loss(fl.escape(found)) == pytest.approx(found.value - found.decrease)
+
+
+def test_a_smooth_peak_at_a_julian_date_has_no_kink(x64):
+    def model(p, t):
+        return p[0] * jnp.exp(-0.5 * ((t - p[1]) / p[2]) ** 2)
+
+    t, day = 0.01 * STEPS, 2_460_000
+    y = np.asarray(model([5, 0.14, 0.03], t)) + 0.1 * NOISE
+    values, covariance = optimize.curve_fit(lambda t, *p: np.asarray(model(p, t)), t, y, [4, 0.12, 0.04])
+    errors = np.sqrt(np.diag(covariance))
+    fit = fl.minimize(fl.Residuals(model, day + t, y), np.array([4, day + 0.12, 0.04]))
+    assert fit.certificate.verdict is Verdict.LOCAL_MINIMUM and fit.success
+    np.testing.assert_array_less(np.abs(fit.uncertainty.values - values - [0, day, 0]), 0.05 * errors)
+    np.testing.assert_allclose(fit.uncertainty.standard_errors, errors, rtol=0.03)
+
+
+def test_the_default_solver_leaves_a_saddle_far_from_the_origin(x64):
+    def loss(x):
+        return (1e3 * (x[0] - 1.7e9)) ** 2 + (((x[1] - 2.46e6) / 0.01) ** 2 - 1) ** 2
+
+    found = fl.minimize(loss, np.array([1.7e9, 2.46e6]))
+    assert found.success and abs(found.x[1] - 2.46e6) == pytest.approx(0.01, rel=1e-4)
+
+
+def test_a_point_off_its_constraint_is_infeasible_far_from_the_origin(x64):
+    found = fl.certify(lambda x: (x[0] - 1e9) ** 2, [1e9, 1e9 + 50], constraints=lambda x: x[1] - x[0])
+    assert found.verdict is Verdict.NOT_STATIONARY and "off by 50" in found.reason
+
+
+def test_matrix_products_of_a_certificate_keep_all_bits(x32):
+    seen = []
+
+    def loss(x):
+        seen.append(jax.config.jax_default_matmul_precision)
+        return x @ x
+
+    fl.certify(loss, np.zeros(2, np.float32))
+    fl.minimize(loss, np.ones(2, np.float32))
+    assert seen == ["highest"] * 2  # and each traces the function once
