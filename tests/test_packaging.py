@@ -23,7 +23,9 @@ from fallline.claims.registry import catalog
 
 ROOT = Path(__file__).resolve().parent.parent
 BLOCK = re.compile(r"^```python\n(.*?)^```", re.DOTALL | re.MULTILINE)
-DOCUMENTS = sorted([ROOT / "README.md", ROOT / "CONTRIBUTING.md", *(ROOT / "docs").glob("*.md")])
+DOCUMENTS = sorted(
+    [ROOT / "README.md", ROOT / "ARCHITECTURE.md", ROOT / "CONTRIBUTING.md", *(ROOT / "docs").glob("*.md")]
+)
 
 
 def python(*args: str) -> subprocess.CompletedProcess[str]:
@@ -49,7 +51,7 @@ def test_the_code_blocks_of_a_document_run(path, tmp_path, monkeypatch):
     finally:  # a document may switch to 64 bits
         jax.config.update("jax_enable_x64", has_64_bits)
     if path.name == "README.md":
-        assert "strict saddle" in printed.getvalue()
+        assert all(words in printed.getvalue() for words in ("72.5  ± 1.7", "strict saddle", "learning rate too low"))
         assert scope["better"].value < scope["stopped"].value
 
 

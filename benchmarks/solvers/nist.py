@@ -90,9 +90,9 @@ def main() -> None:
             return formula({**columns, **{f"b{i + 1}": value for i, value in enumerate(b)}}, np)
 
         for row, start in enumerate(starts):
-            began = time.perf_counter()
+            began = time.process_time()
             fit = fl.minimize(fl.Residuals(model, columns, y), start, progress=False)
-            seconds.append(time.perf_counter() - began)
+            seconds.append(time.process_time() - began)
             errors = np.full(len(start), np.nan) if fit.uncertainty is None else fit.uncertainty.standard_errors
             try:
                 theirs, covariance = scipy.optimize.curve_fit(plain, x[0], y, start)
@@ -107,7 +107,10 @@ def main() -> None:
             print(f"{name:9s} start {row + 1}  {words}   {fit.status.name}, {int(fit.steps)} steps", flush=True)
     rows = {"fallline: 6 digits of the parameters": counts["fallline"]}
     rows |= {"fallline: 4 digits of their standard deviations": counts["its errors"]}
-    rows |= {"fallline: converged elsewhere": false, "median seconds, compiling included": float(np.median(seconds))}
+    rows |= {
+        "fallline: converged elsewhere": false,
+        "median CPU seconds, compiling included": float(np.median(seconds)),
+    }
     rows |= {"curve_fit: 6 digits": counts["curve_fit"], "curve_fit: 4 digits": counts["its own errors"]}
     report("NIST's 27 nonlinear regression sets, 54 starts", rows, "54 and 52")
 

@@ -1,7 +1,7 @@
-"""fallline: non-convex optimisation in machine learning, on JAX.
+"""fallline: non-convex optimization in machine learning, on JAX.
 
-This module has the names that every problem needs. The methods are in packages ("rooms") by kind of problem:
-`fallline.descent.diffgrad`, `fallline.recovery.phase_retrieval`. A room is imported at its first use.
+This module has the names that every problem needs. The published methods are in subpackages by kind of problem:
+`fallline.descent.diffgrad`, `fallline.recovery.phase_retrieval`. A subpackage is imported at its first use.
 """
 
 import importlib

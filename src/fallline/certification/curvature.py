@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import numpy as np
 
 from ..core.certificate import Verdict
@@ -53,10 +55,18 @@ def saddle(at: Examination, v: np.ndarray, curvature: float, deflate: np.ndarray
     return Finding(Verdict.STRICT_SADDLE, f"curvature {along:.3e} along v, and a step along it lowers the value")
 
 
-def minimum(at: Examination, spectrum: Spectrum, deflate: np.ndarray, smooth: float, sure: str) -> Finding:
+def minimum(
+    at: Examination,
+    spectrum: Spectrum,
+    deflate: np.ndarray,
+    smooth: float,
+    sure: str,
+    objection: Callable[[], Finding | None],
+) -> Finding:
     """The verdict where no curvature is negative: whether a minimum is near, and whether it is a global one.
 
-    **Arguments:** `smooth`, the distance to the nearest kink; `sure`, what the reason adds about the curvature.
+    **Arguments:** `smooth`, the distance to the nearest kink; `sure`, what the reason adds about the curvature;
+    `objection`, a last test before a local minimum is claimed.
     """
     if at.bound is not None and at.value <= at.bound:
         at.facts.update(value_tolerance=at.value_rounding(at.bound))
@@ -106,7 +116,7 @@ def minimum(at: Examination, spectrum: Spectrum, deflate: np.ndarray, smooth: fl
     verdict, where = Verdict.LOCAL_MINIMUM, ""
     if at.facts["symmetry_dimension"]:
         verdict, where = Verdict.MINIMUM_MODULO_SYMMETRY, " across the symmetry"
-    return claimed(at, verdict, f"all curvature{where} is positive{sure}", near, deflate)
+    return objection() or claimed(at, verdict, f"all curvature{where} is positive{sure}", near, deflate)
 
 
 def claimed(at: Examination, verdict: Verdict, reason: str, near: Newton | None, deflate: np.ndarray) -> Finding:

@@ -143,14 +143,10 @@ def _by_curvature(at: Examination, whole: Spectrum | None, smooth: float) -> Fin
     if beside and beside.verdict is not Verdict.SECOND_ORDER_STATIONARY:
         return beside
     sure = "" if settings.is_dense else f" with probability at least {1 - settings.failure_probability:g}"
-    found = minimum(at, spectrum, deflate, smooth, sure + at.where)
+    found = minimum(at, spectrum, deflate, smooth, sure + at.where, lambda: nonsmooth.units_asleep(at))
     if beside and found.verdict is not Verdict.NOT_STATIONARY:
         facts.update(distance=None)
         return beside
-    if found.verdict in (Verdict.LOCAL_MINIMUM, Verdict.MINIMUM_MODULO_SYMMETRY):
-        if asleep := nonsmooth.units_asleep(at):
-            facts.update(distance=None)
-        return asleep or found
     return found
 
 
