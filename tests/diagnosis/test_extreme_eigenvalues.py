@@ -32,3 +32,14 @@ def test_a_basis_that_is_not_stored_gives_the_same_vectors(monkeypatch, x64):
     again = extreme_eigenvalues(lambda v: matrix @ v, start, smallest=1, vectors=True)
     for v, w in zip(stored.vectors, again.vectors, strict=True):
         np.testing.assert_allclose(v, w, atol=1e-10)
+
+
+@pytest.mark.parametrize("size", [1.0, 1e-6])
+def test_the_largest_eigenvalue_where_nearly_all_are_zero(x32, size):
+    """As in a large network: a million eigenvalues are 0, some hundreds are small and of both signs, and one is 1."""
+    spectrum = np.zeros(10**6, np.float32)
+    spectrum[:302] = size * np.array([1, -0.9, *np.linspace(-0.3, 0.3, 300)])
+    for start in np.random.default_rng(0).standard_normal((8, 10**6), np.float32):
+        found = extreme_eigenvalues(lambda v: spectrum * v, start)
+        assert found.largest[0] == pytest.approx(size, rel=0.01)
+        assert abs(found.largest[0] - size) <= found.largest_errors[0] + 1e-4 * size

@@ -147,11 +147,6 @@ KEYWORDS: dict[str, str] = {
 
 # Solvers by the names that `--with` took for them.
 SOLVER_NAMES: dict[str, str] = {
-    "certification.newton_step:Lower": "certification.value_search:Lower",
-    "certification.newton_step:falls_forever": "certification.value_search:falls_forever",
-    "certification.newton_step:lower_value": "certification.value_search:lower_value",
-    "certification.newton_step:revived": "certification.value_search:revived",
-    "certification.newton_step:values_along": "certification.value_search:values_along",
     "robust-pca": "trimmed-gradient",
     "subgm-robust-recovery": "subgradient",
 }

@@ -8,8 +8,8 @@ the way: if h = ‖H^(−1/2) (H(x + d) − H(x)) H^(−1/2)‖ is at most ¼, t
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable
 
+import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
@@ -17,7 +17,8 @@ from ..core import trees
 from ..core.calls import Calls
 from ..core.compiling import with_problem
 from ..core.problem import Problem
-from .spectrum import Spectrum, hessian_rows, projected_product, unit_rows
+from ..parts.linalg import conjugate_gradient
+from .spectrum import Spectrum, hessian_product, hessian_rows, projected_product, unit_rows
 
 __all__ = ["Newton", "first_order", "newton"]
 
@@ -162,7 +163,8 @@ def _newton_by_products(
     here, basis = np.zeros(gradient.size, dtype), np.asarray(deflate)
     slope = np.asarray(gradient) - basis.T @ (basis @ np.asarray(gradient))
     before = float(np.linalg.norm(slope))
-    step = _solve(lambda v: product(v, here), -slope)
+    step, used = map(np.asarray, _solve(problem, x, deflate, -slope))
+    asked += int(used)
     value, after, _ = first_order(problem, x, step)
     after = np.asarray(after) - basis.T @ (basis @ np.asarray(after))
 
@@ -187,20 +189,7 @@ def _newton_by_products(
     return found, Calls(gradient=1, hvp=asked)
 
 
-def _solve(product: Callable[[np.ndarray], np.ndarray], b: np.ndarray) -> np.ndarray:
-    """Conjugate gradients for A x = b from 0; they end early if A is not positive definite."""
-    x, r = np.zeros_like(b), b
-    direction, squares = b, float(b @ b)
-    first = squares
-    for _ in range(_SOLVE_STEPS):
-        if not squares > _SOLVED**2 * first:
-            break
-        image = product(direction)
-        curvature = float(direction @ image)
-        if not curvature > 0:
-            break
-        length = b.dtype.type(squares / curvature)
-        x, r = x + length * direction, r - length * image
-        after = float(r @ r)
-        direction, squares = r + b.dtype.type(after / squares) * direction, after
-    return x
+@with_problem
+def _solve(problem: Problem, x: PyTree, deflate: Array, b: Array) -> tuple[Array, Array]:
+    """The solution of H s = b orthogonal to the rows of `deflate`, and the number of products."""
+    return conjugate_gradient(hessian_product(problem, x, deflate), jnp.zeros_like(b), b, _SOLVED, _SOLVE_STEPS)

@@ -27,6 +27,7 @@ __all__ = [
     "Spectrum",
     "dense_hessian",
     "dense_spectrum",
+    "hessian_product",
     "hessian_rows",
     "hessian_scale",
     "lanczos_spectrum",
@@ -41,7 +42,7 @@ _BLOCK = 64  # rows of a dense Hessian that are computed at once
 _PIECE_SECONDS = 0.5  # of work between two calls of `report`
 
 
-def _product(problem: Problem, x: PyTree, deflate: Array) -> Callable[[Array], Array]:
+def hessian_product(problem: Problem, x: PyTree, deflate: Array) -> Callable[[Array], Array]:
     """v ↦ P H P v for flat real vectors, where P projects out the rows of `deflate`."""
     hessian = problem.hessian(x)
 
@@ -67,25 +68,25 @@ def _begin(deflate: Array, start: Array) -> Any:
 
 @with_problem
 def _extend(problem: Problem, x: PyTree, deflate: Array, run: Any, until: Array) -> Any:
-    return extend_lanczos(_product(problem, x, deflate), run, until)
+    return extend_lanczos(hessian_product(problem, x, deflate), run, until)
 
 
 @with_problem
 def _assemble(problem: Problem, x: PyTree, deflate: Array, start: Array, weights: Array, steps: Array) -> Array:
-    return ritz_vector(_product(problem, x, deflate), start, weights, steps)
+    return ritz_vector(hessian_product(problem, x, deflate), start, weights, steps)
 
 
 @with_problem
 def hessian_rows(problem: Problem, x: PyTree, shift: Array, rows: Array) -> Array:
     """H(x + shift) v for each row v."""
     x = trees.unflatten(trees.flatten(x) + shift, x)
-    return jax.vmap(_product(problem, x, jnp.zeros((0, rows.shape[1]), rows.dtype)))(rows)
+    return jax.vmap(hessian_product(problem, x, jnp.zeros((0, rows.shape[1]), rows.dtype)))(rows)
 
 
 @with_problem
 def projected_product(problem: Problem, x: PyTree, shift: Array, deflate: Array, v: Array) -> Array:
     """P H(x + shift) v, where P projects out the rows of `deflate`."""
-    return _product(problem, trees.unflatten(trees.flatten(x) + shift, x), deflate)(v)
+    return hessian_product(problem, trees.unflatten(trees.flatten(x) + shift, x), deflate)(v)
 
 
 @dataclasses.dataclass

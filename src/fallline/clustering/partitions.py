@@ -44,20 +44,23 @@ def adjusted_rand_index(first: Any, second: Any) -> float:
 
     **Raises:** `InputError` for labels that are not vectors of one length of at least 1.
     """
-    table = _table(first, second)
-    in_both, in_first, in_second = (_pairs(t) for t in (table, table.sum(axis=1), table.sum(axis=0)))
-    possible, mean = _pairs(table.sum()), (in_first + in_second) / 2
-    expected = in_first / possible * in_second if possible else 0.0
-    return 1.0 if mean == expected else (in_both - expected) / (mean - expected)
+    from sklearn.metrics import adjusted_rand_score  # here, because scikit-learn takes a second to import
+
+    return float(adjusted_rand_score(*_labels(first, second)))
+
+
+def _labels(first: Any, second: Any) -> tuple[np.ndarray, np.ndarray]:
+    """Both labelings, numbered from 0."""
+    a, b = np.asarray(first), np.asarray(second)
+    if a.ndim != 1 or a.shape != b.shape or not a.size:
+        raise InputError("labels", f"{describe(a)} and {describe(b)}", "two vectors of one length of at least 1")
+    return np.unique(a, return_inverse=True)[1], np.unique(b, return_inverse=True)[1]
 
 
 def _table(first: Any, second: Any) -> Int[np.ndarray, "i j"]:
     """The contingency table n_ij."""
-    a, b = np.asarray(first), np.asarray(second)
-    if a.ndim != 1 or a.shape != b.shape or not a.size:
-        raise InputError("labels", f"{describe(a)} and {describe(b)}", "two vectors of one length of at least 1")
-    (rows, i), (columns, j) = (np.unique(labels, return_inverse=True) for labels in (a, b))
-    table = np.zeros((len(rows), len(columns)), np.int64)
+    i, j = _labels(first, second)
+    table = np.zeros((i.max() + 1, j.max() + 1), np.int64)
     np.add.at(table, (i, j), 1)
     return table
 
@@ -65,7 +68,3 @@ def _table(first: Any, second: Any) -> Int[np.ndarray, "i j"]:
 def _entropy(counts: Int[np.ndarray, ...]) -> float:
     shares = counts[counts > 0] / counts.sum()
     return float(-np.sum(shares * np.log(shares)))
-
-
-def _pairs(counts: Int[np.ndarray, ...]) -> float:
-    return float(np.sum(counts * (counts - 1) / 2))

@@ -313,10 +313,18 @@ class FiniteSum(EmpiricalRisk):
 
     loss: Callable[..., Any] = eqx.field(static=True, default=None)  # type: ignore[assignment]
 
-    def __init__(self, loss: Callable[..., Any], data: PyTree, batch_size: int | None = None, **declared: Any):
+    def __init__(
+        self,
+        loss: Callable[..., Any],
+        data: PyTree,
+        batch_size: int | None = None,
+        *,
+        lower_bound: float | None = None,
+        symmetry: Callable[..., Any] | None = None,
+    ):
         if not callable(loss):
             raise InputError("loss", type(loss).__name__, "a callable loss(x, batch) -> per-example losses")
-        super().__init__(data, batch_size, **declared)
+        super().__init__(data, batch_size, lower_bound=lower_bound, symmetry=symmetry)
         self.loss = loss
 
     def losses(self, x: PyTree, batch: PyTree) -> Float[Array, " rows"]:

@@ -95,6 +95,8 @@ def _distinct(run: Lanczos) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     values, weights = scipy.linalg.eigh_tridiagonal(diagonal, off[: k - 1])
     residuals, eps = np.abs(off[k - 1] * weights[-1]), float(jnp.finfo(run.diagonal.dtype).eps)
     size, shares = np.max(np.abs(values)), np.abs(weights[0]) * np.sqrt(run.current.size)
+    shares = np.minimum(shares, 1)  # a large part is that of many equal eigenvalues, and makes no other one a copy
+    ends = values[0], values[-1]
     kept: list[int] = []
     for i in map(int, np.flatnonzero(shares >= min(_FAINT, np.max(shares)))):
         before = kept[-1] if kept else i
@@ -105,10 +107,10 @@ def _distinct(run: Lanczos) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
             kept.append(i)
         elif residuals[i] < residuals[before]:
             kept[-1] = i
-    values, residuals, weights = values[kept], residuals[kept], weights[:, kept]
-    gaps = np.min(np.abs(values[:, None] - values) + np.diag(np.full(len(values), np.inf)), axis=1, initial=np.inf)
-    # Temple's bound: the square of the residual over the distance to the next eigenvalue.
-    return values, np.minimum(residuals, residuals**2 / np.maximum(gaps - residuals, eps * size)), weights
+    # An eigenvalue lies within the residual ‖Hv − θv‖ of each θ, and the spectrum reaches at least as far as any θ.
+    values, errors = values[kept], residuals[kept]
+    errors[0], errors[-1] = max(errors[0], values[0] - ends[0]), max(errors[-1], ends[1] - values[-1])
+    return values, errors, weights[:, kept]
 
 
 @jax.jit

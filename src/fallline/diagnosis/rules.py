@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import jax
 import numpy as np
 
 from ..core import trees
+from .result import Diagnosis, Finding, LayerReport, Trial
 from .training import Layer, Training, is_weight
-
-if TYPE_CHECKING:
-    from .diagnose import Diagnosis, LayerReport, Trial
 
 __all__ = ["Finding", "blocking_layer", "findings"]
 
@@ -37,22 +35,6 @@ UNSTABLE = 2.0  # rate over the largest stable one: sound trainings hover at 1 (
 _MEASURED = "measured on planted faults"
 
 AS_IT_IS, SLOWER, FASTER, LARGER = "as it is", "a tenth of the rate", "ten times the rate", "eight times the batch"
-
-
-@dataclasses.dataclass(frozen=True)
-class Finding:
-    """One thing that is wrong.
-
-    `name`: such as "learning rate too high"; `sentence`: what was measured; `advice`: the next thing to try; `value`
-    and `threshold`: the number that decided, and from where on it does; `source`: where the threshold comes from.
-    """
-
-    name: str
-    sentence: str
-    advice: str
-    value: float
-    threshold: float
-    source: str
 
 
 def findings(found: Diagnosis, training: Training) -> list[Finding]:

@@ -83,23 +83,35 @@ def extend_lanczos(product: Callable[[Array], Array], run: Lanczos, until: Any) 
 
 
 def lanczos_basis(
-    product: Callable[[Array], Array], start: Float[Array, " n"], steps: int
+    product: Callable[[Array], Array], start: Float[Array, " n"], steps: int, overlap: float | None = 0.0
 ) -> tuple[Float[Array, "steps n"], Lanczos]:
-    """The vectors of `steps` Lanczos steps as rows, orthogonal up to rounding, and the run: for many eigenvectors.
+    """The vectors of `steps` Lanczos steps as rows, and the run. Rows beyond the steps that the run took are 0.
 
-    Each new vector is projected against all others, twice. Rows beyond the steps that the run took are 0.
+    A new vector is projected against all others, twice at most, while its inner product with one is above `overlap`.
+    With 0 the rows are orthogonal up to rounding; √ε keeps the tridiagonal matrix exact (Simon 1984).
+    With None nothing is projected.
     """
+
+    def overlaps(basis: Array, w: Array) -> Array:
+        return jnp.matmul(basis, w, precision="highest")
+
+    def orthogonalized(run: Lanczos, basis: Array) -> Lanczos:
+        def project(carry: tuple[Array, Array, Array]) -> tuple[Array, Array, Array]:
+            times, w, found = carry
+            w = w - jnp.matmul(found, basis, precision="highest")
+            return times + 1, w, overlaps(basis, w)
+
+        first = (jnp.int32(0), run.current, overlaps(basis, run.current))
+        _, w, _ = jax.lax.while_loop(lambda c: (c[0] < 2) & (jnp.max(jnp.abs(c[2])) > overlap), project, first)
+        size = jnp.linalg.norm(w)
+        alive = run.alive & (size > 0.5)  # else w was in their span
+        return run._replace(current=jnp.where(alive, w / jnp.where(alive, size, 1), 0), alive=alive)
 
     def step(carry: tuple[Lanczos, Array]) -> tuple[Lanczos, Array]:
         run, basis = carry
         following, q = _lanczos_step(product, run)
-        basis, w = basis.at[run.steps].set(q), following.current
-        for _ in range(2):
-            w = w - basis.T @ (basis @ w)
-        size = jnp.linalg.norm(w)
-        alive = following.alive & (size > 0.5)  # else w was in their span
-        w = jnp.where(alive, w / jnp.where(alive, size, 1), 0)
-        return following._replace(current=w, alive=alive), basis
+        basis = basis.at[run.steps].set(q)
+        return following if overlap is None else orthogonalized(following, basis), basis
 
     carry = (start_lanczos(start, steps), jnp.zeros((steps, start.size), start.dtype))
     run, basis = jax.lax.while_loop(lambda c: (c[0].steps < steps) & c[0].alive, step, carry)
@@ -143,21 +155,17 @@ def leading_eigenvector(
     It can be used inside `jit`. A small basis is stored; a large one is computed twice instead, to save memory.
     """
     held = steps * start.size * start.dtype.itemsize <= _MOST_BASIS
-
-    def step(carry: tuple[Lanczos, Array]) -> tuple[Lanczos, Array]:
-        run, basis = carry
-        following, q = _lanczos_step(product, run)
-        return following, basis.at[run.steps].set(q) if held else basis
-
-    carry = (start_lanczos(start, steps), jnp.zeros((steps if held else 0, start.size), start.dtype))
-    run, basis = jax.lax.while_loop(lambda c: (c[0].steps < steps) & c[0].alive, step, carry)
+    if held:
+        basis, run = lanczos_basis(product, start, steps, overlap=None)
+    else:
+        basis, run = None, extend_lanczos(product, start_lanczos(start, steps), steps)
     inside = jnp.arange(steps) < run.steps
     off = jnp.where(inside[1:], run.offdiagonal[:-1], 0)
     # Rows of steps that were not taken get an eigenvalue below all others.
     below = jnp.min(run.diagonal) - 2 * jnp.max(jnp.abs(run.offdiagonal)) - jnp.max(jnp.abs(run.diagonal)) - 1
     matrix = jnp.diag(jnp.where(inside, run.diagonal, below)) + jnp.diag(off, 1) + jnp.diag(off, -1)
     values, vectors = jnp.linalg.eigh(matrix)
-    if not held:
+    if basis is None:
         return values[-1], ritz_vector(product, start, vectors[:, -1], run.steps)
     vector = vectors[:, -1] @ basis
     return values[-1], vector / jnp.linalg.norm(vector)
@@ -224,7 +232,8 @@ def conjugate_gradient(
 ) -> tuple[Array, Int[Array, ""]]:
     """Solve A x = b for a positive definite A from `x`, where the `residual` is b − A x.
 
-    It ends when the norm of the residual is at most `tolerance` times the first one, or after `most` products.
+    It ends when the norm of the residual is at most `tolerance` times the first one, after `most` products, or at a
+    direction whose curvature is not positive.
     `precondition` multiplies by a positive definite matrix B close to A⁻¹; the norm is then √(rᵀBr).
 
     **Returns:** the solution, of the shape of `x`, and the number of products. It can be used inside `jit`.
@@ -237,10 +246,12 @@ def conjugate_gradient(
     def body(carry: tuple[Array, Array, Array, Array, Array]) -> tuple[Array, Array, Array, Array, Array]:
         x, r, direction, squares, steps = carry
         image = product(direction)
-        length = squares / jnp.vdot(direction, image)
+        curvature = jnp.vdot(direction, image)
+        is_indefinite = curvature.real <= 0
+        length = jnp.where(is_indefinite, 0, squares / curvature)
         x, r = x + length * direction, r - length * image
         z = precondition(r)
-        after = jnp.vdot(r, z)
+        after = jnp.where(is_indefinite, 0, jnp.vdot(r, z))
         return x, r, z + after / squares * direction, after, steps + 1
 
     def goes_on(carry: tuple[Array, Array, Array, Array, Array]) -> Array:

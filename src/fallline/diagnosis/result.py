@@ -1,0 +1,160 @@
+"""What `diagnose` returns: its measurements, its trials and its findings."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+from . import measurements as measuring
+from .measurements import Estimate
+
+__all__ = ["Diagnosis", "Finding", "LayerReport", "Trial"]
+
+
+@dataclasses.dataclass(frozen=True)
+class Finding:
+    """One thing that is wrong.
+
+    `name`: such as "learning rate too high"; `sentence`: what was measured; `advice`: the next thing to try; `value`
+    and `threshold`: the number that decided, and from where on it does; `source`: where the threshold comes from.
+    """
+
+    name: str
+    sentence: str
+    advice: str
+    value: float
+    threshold: float
+    source: str
+
+
+@dataclasses.dataclass(frozen=True)
+class Trial:
+    """Some more `steps` of the optimizer. `loss`: after them; `gain`: how much lower it is than after as many steps
+    without a change.
+    """
+
+    steps: int
+    loss: Estimate
+    gain: Estimate
+
+
+@dataclasses.dataclass(frozen=True)
+class LayerReport:
+    """`trace` of the layer's block of the Hessian; `learns`: whether the data change its slopes; `units`, and how many
+    of them are `dead` or `copies` of others. For weights, but not biases, the `largest` and `smallest` curvature of the
+    block, along directions from a few products: the true ends lie further out.
+
+    Units that no weights could make react do not count: a head that the loss does not use, a token that no batch has.
+    """
+
+    name: str
+    shape: tuple[int, ...]
+    trace: Estimate | None
+    learns: bool
+    units: int
+    dead: int
+    copies: int
+    largest: Estimate | None = None
+    smallest: Estimate | None = None
+
+
+@dataclasses.dataclass(frozen=True)
+class Diagnosis:
+    """What `diagnose` found. `verdict` is the name of the first of `findings`, or "nothing wrong".
+
+    An `Estimate` has a `value` and its standard `error`. Curvatures are eigenvalues of the Hessian of the loss.
+    - `loss`; `uninformed`: that of a network whose weights are all 0, a scale for gains.
+    - `signal`: the squared norm of the expected gradient; `noise`: the mean squared distance of the gradient of one
+      batch from it.
+    - `largest`, `smallest`: curvature along the two extreme directions, measured on batches that did not determine
+      them; `trace`; `eigenvalues`: the largest ones of the first four batches.
+    - `preconditioned`: the largest curvature as the optimizer sees it, with its rate for each coordinate: for SGD the
+      learning rate times the largest eigenvalue.
+    - `edge`: the learning rate in use, divided by the largest stable one for gradients without noise. None without an
+      optimizer, and for one whose steps do not depend linearly on the gradient (Lion, Muon).
+    - `penalty`: ½λ‖x‖² for the λ that the optimizer's weight decay amounts to.
+    - `descent`: how much lower the loss is along the most negative curvature.
+    - `kinks`: how many units sit on the kink of their activation (a ReLU at 0), each counted once for each example of
+      the batches that the curvature is measured on. None where that cannot be known, as in PyTorch.
+    - `trials`: a `Trial` for each change of the training; the one named "now" made no step.
+    - `revived`: where a layer is dead, the same trials from new weights in place of those that no longer learn.
+    - `layers`: a `LayerReport` for each array of parameters.
+    - `complete`: False after a time limit or Ctrl-C; then some numbers are None.
+    """
+
+    findings: tuple[Finding, ...]
+    loss: Estimate
+    uninformed: float
+    signal: Estimate
+    noise: Estimate
+    largest: Estimate | None
+    smallest: Estimate | None
+    trace: Estimate | None
+    eigenvalues: tuple[float, ...]
+    preconditioned: Estimate | None
+    edge: Estimate | None
+    penalty: float | None
+    descent: Estimate | None
+    kinks: int | None
+    trials: Mapping[str, Trial]
+    revived: Mapping[str, Trial]
+    layers: tuple[LayerReport, ...]
+    batch_size: int
+    steps: int
+    complete: bool
+    seconds: float
+
+    @property
+    def verdict(self) -> str:
+        if self.findings:
+            return self.findings[0].name
+        return "nothing wrong" if self.complete else "interrupted"
+
+    @property
+    def noise_ratio(self) -> float:
+        """`noise` over `signal`; infinite where no slope can be told from the noise."""
+        return measuring.noise_ratio(self.signal, self.noise)
+
+    def as_dict(self) -> dict[str, Any]:
+        """Everything as plain values, for JSON."""
+        return {"verdict": self.verdict, **dataclasses.asdict(self)}
+
+    def __str__(self) -> str:
+        lines = [self.verdict]
+        lines += [line for finding in self.findings for line in (f"  {finding.sentence}", f"  → {finding.advice}")]
+        table = self.table()
+        width = max(len(name) for name, _ in table) + 3
+        return "\n".join([*lines, "", *(f"{name:{width}}{words}" for name, words in table)])
+
+    def table(self) -> list[tuple[str, str]]:
+        """The numbers in words: name and value."""
+        ratio = self.noise_ratio
+        noise = "no slope left above it" if np.isinf(ratio) else f"{ratio:.3g} times the slope, squared"
+        rows = [("loss", str(self.loss)), (f"noise of a batch of {self.batch_size}", noise)]
+        if self.edge is not None:
+            rows.append(("learning rate", f"{self.edge} of the largest stable one"))
+            rows.append(("curvature for the optimizer", f"{self.preconditioned}, with its rate for each weight"))
+        if self.penalty:
+            rows.append(("weight decay", f"a penalty of {self.penalty:.2g}"))
+        if self.largest is not None and self.smallest is not None:
+            rows.append(("curvature", f"from {self.smallest} to {self.largest}"))
+        if self.trace is not None:
+            rows.append(("trace of the Hessian", str(self.trace)))
+        if self.descent is not None:
+            falls = self.descent.value > 2 * self.descent.error
+            rows.append(("along negative curvature", f"the loss falls by {self.descent}" if falls else "no gain"))
+        if self.kinks is not None:
+            said = f"{self.kinks:,}, each counted once for each example: the curvature does not describe them"
+            rows.append(("units on their kink", said if self.kinks else "none: the curvature holds"))
+        for name, trial in self.trials.items():
+            rows.append((f"loss {name}" if not trial.steps else f"{trial.steps} steps, {name}", str(trial.loss)))
+        for name, trial in self.revived.items():
+            rows.append((f"from new weights, {name}", str(trial.loss)))
+        if not self.trials:
+            rows.append(("trials", "none were made: a wrong rate or batch may have gone unseen"))
+        if not self.complete:
+            rows.append(("interrupted", "not everything was measured"))
+        return rows
