@@ -28,14 +28,16 @@ determines, for projections with proved factors. Those used here, in the paper's
 Departures: η is in units of p/‖A‖², with the Frobenius norm, so that units do not matter; for the paper's matrices this
 is 1. A run that diverges is done again with half the step size, unless one is given. Rows are dealt to blocks at
 random, and blocks are drawn uniformly. The answer is the point with the smallest misfit among those after each pass,
-not the last one. The bisection of a projection starts from its last multiplier.
+not the last one. The bisection of a projection starts from its last multiplier. Unless a step size is given, columns
+with a large mean or of uneven size are centered and scaled first, which changes no support and no exact solution. Where
+the steps no longer lower the misfit, least squares on the support and exchanges of its nodes finish the run.
 
 Use it where the non-zeros of a signal are connected: a path, a region of an image, a module of a network. It then needs
 fewer measurements than methods that only know that the signal is sparse; where they are not connected, it fails. The
-columns of A must be nearly orthogonal, as those of a random matrix with mean 0 are. Much of the paper's lead over the
-older methods is due to its step size, at which these diverge. With half of it, they too recover 20 non-zeros among 256
-from 100 measurements; from 60 this one recovers 6 signals of 10, and they none. Projections run on the host, a few
-milliseconds for hundreds of nodes, so that a pass takes tens of times as long as without a graph.
+columns of A must be nearly orthogonal, apart from their means, as those of a random matrix are. Much of the paper's
+lead over the older methods is due to its step size, at which these diverge. With half of it, they too recover 20 non-
+zeros among 256 from 100 measurements; from 60 this one recovers 6 signals of 10, and they none. Projections run on the
+host, a few milliseconds for hundreds of nodes, so that a pass takes tens of times as long as without a graph.
 """
 
 from __future__ import annotations
@@ -51,9 +53,11 @@ from jaxtyping import Float, Int
 
 from ..core import trees
 from ..core.errors import InputError, check_count, check_positive
-from ..core.inputs import check_finite
+from ..core.inputs import as_float64
+from ..core.result import Quality, Result
 from ..core.setup import check_key
 from ..core.status import Ending, Status
+from ..parts.endings import ended, watched
 from .steiner import Graph, GraphProjection
 
 __all__ = ["GraphSignal", "graph_sto_iht"]
@@ -62,29 +66,44 @@ _SLACK = 1.1  # a projection may keep so many times the nodes that were asked fo
 _FAR = 1e3  # a signal so many times larger than the data has diverged
 _HALVINGS = 6  # of the default step size, at most
 _EXACT = 1e-7  # relative misfit at which nothing is left to explain
+_PERFECT = 1e-4  # with such a misfit a run is a success at its step limit too
+_UNEVEN = 3.0  # the ratio of two columns' norms, and of the means to those of chance, up to which A is used as it is
 _PATIENCE, _PROGRESS = 50, 0.99  # a run ends when so many passes did not bring the misfit below this part of the least
 
 Vector = Float[np.ndarray, " p"]
 
 
 @dataclasses.dataclass(frozen=True)
-class GraphSignal:
-    """What `graph_sto_iht` found.
+class GraphSignal(Result):
+    """What `graph_sto_iht` found, a `Result`.
 
     **Fields:**
     - `x`: the signal, of shape (p,), in float64; `support`: the places of its non-zeros.
     - `misfit`: ‖Ax − y‖ / ‖y‖. It is 1 for x = 0 and near 0 where the signal explains the data.
     - `status`: how the run ended, and after how many passes over the data.
+    - `baseline`: the misfit of the mean of y, or 1 where all data are equal.
     """
 
     x: Vector
     support: Int[np.ndarray, " k"]
     misfit: float
     status: Status
+    baseline: float = 1.0
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def success(self) -> bool:
+        """Whether the run converged, or ended early with a signal that explains the data."""
+        is_early = self.status.ending in (Ending.STEP_LIMIT, Ending.INTERRUPTED)
+        return bool(self.status.converged) or (is_early and self.misfit <= _PERFECT * self.baseline)
+
+    @property
+    def quality(self) -> Quality:
+        return Quality("relative misfit", self.misfit, self.baseline, "the mean")
 
     def __str__(self) -> str:
-        lines = [str(self.status), f"relative misfit {self.misfit:.2g}", f"{len(self.support)} non-zeros"]
-        return "\n".join([*lines, self.status.advice] if self.status.advice else lines)
+        advice = [] if self.success else [self.status.advice]
+        return self.summary(str(self.status), f"{len(self.support)} non-zeros", *advice)
 
 
 def graph_sto_iht(
@@ -114,14 +133,16 @@ def graph_sto_iht(
     - `batch_size`: the number of measurements in a block, by default s, or all if there are fewer.
     - `step_size`: η in units of p/‖A‖². By default 1, and half as much each time that the run diverges.
     - `pruning`: of the trees, `"gw"` or `"strong"`; see `parts.steiner`.
-    - `noise`: the largest relative misfit with which a run counts as converged. Above it the status is "poor fit".
+    - `noise`: the largest misfit with which a run counts as converged, as a share of that of the mean of y. Above it
+      the status is "poor fit".
     - `passes`: the largest number of passes over the data.
 
     **Returns:** a `GraphSignal`: `x`, `support`, `misfit`, `status`. All is computed in float64.
 
     **Raises:** `InputError` where an argument cannot be used.
     """
-    matrix, y = _as_floats("A", A, 2), _as_floats("y", y, 1)
+    matrix = as_float64("A", A, "real numbers in an array with 2 axes", ndim=2)
+    y = as_float64("y", y, "real numbers in an array with 1 axis", ndim=1)
     n, p = matrix.shape
     if len(y) != n:
         raise InputError("y", trees.describe(y), f"an entry for each row of A, {n}")
@@ -142,22 +163,42 @@ def graph_sto_iht(
     rng = np.random.default_rng(np.asarray(jax.random.key_data(check_key(key, "graph_sto_iht"))).tolist())
 
     head, tail = _projections(edges, costs, p, int(sparsity), components, pruning)
-    unit, size = _norm(matrix) / math.sqrt(p), _norm(y)
-    if unit == 0:
+    if not matrix.any():
         raise InputError("A", "a matrix of zeros", "measurements")
-    data = matrix / unit, y / (size or 1.0), head, tail, int(batch_size), int(passes), rng
-    x, misfit, ending, done = _run(*data, 1.0 if step_size is None else float(step_size))
-    for halvings in range(1, _HALVINGS + 1):
-        if step_size is None and ending is Ending.DIVERGED:
-            x, misfit, ending, done = _run(*data, 0.5**halvings)
-    cause = ""
-    if ending is not Ending.DIVERGED and misfit > noise:
-        ending, cause = Ending.POOR_FIT, f"relative misfit {misfit:.2g}, above noise={noise:g}"
-    support = np.flatnonzero(x)
-    if ending is Ending.CONVERGED and len(support) >= n:
+    rows, results, units = _equilibrated(matrix, y) if step_size is None else (matrix, y, np.ones(p))
+    unit, size = _norm(rows) / math.sqrt(p), _norm(results)
+    data = rows / unit, results / (size or 1.0), head, tail, int(batch_size), int(passes), rng
+    with watched("graph_sto_iht", int(passes)) as report:
+        x, ending, done = _run(*data, report, 1.0 if step_size is None else float(step_size))
+        for halvings in range(1, _HALVINGS + 1):
+            if step_size is None and ending is Ending.DIVERGED:
+                x, ending, done = _run(*data, report, 0.5**halvings)
+    x = x * (size / unit) / units
+    misfit, baseline = _norm(matrix @ x - y) / (_norm(y) or 1.0), _norm(y - y.mean()) / _norm(y) if np.ptp(y) else 1.0
+    support, cause = np.flatnonzero(x), ""
+    if ending not in (Ending.DIVERGED, Ending.INTERRUPTED) and misfit > noise * baseline:
+        ending, cause = Ending.POOR_FIT, f"{misfit / baseline:.2g} of the misfit of the mean, above noise={noise:g}"
+    if ending is not Ending.DIVERGED and not cause and len(support) >= n:
         ending, cause = Ending.POOR_FIT, f"{len(support)} non-zeros can explain any {n} measurements"
-    status = Status(np.int32(ending), np.int32(done), np.int32(-1), solver="graph_sto_iht", cause=cause)
-    return GraphSignal(x * (size / unit), support, misfit, status)
+    return GraphSignal(x, support, misfit, ended("graph_sto_iht", ending, done, cause), baseline)
+
+
+def _equilibrated(A: np.ndarray, y: np.ndarray) -> tuple[np.ndarray, np.ndarray, Vector]:
+    """An equivalent system with small means and columns of equal norm, and the numbers that these were divided by.
+
+    The mean of the equations is scaled down to the size of the others, not removed: it is an equation too.
+    """
+    n, units = len(A), np.max(np.abs(A), axis=0)
+    units = np.where(units > 0, units, 1)
+    means, deviations = np.mean(A / units, axis=0), np.std(A / units, axis=0)
+    varying = np.ptp(A, axis=0) > 0
+    offset = math.sqrt(n * np.mean((means[varying] / deviations[varying]) ** 2)) if varying.any() else 0.0
+    if offset > _UNEVEN:  # 1 for a random matrix with mean 0
+        A, y = (a - a.mean(axis=0) + a.mean(axis=0) / offset for a in (A, y))
+    norms = units * np.linalg.norm(A / units, axis=0)
+    is_even = offset <= _UNEVEN and norms.max() <= _UNEVEN * norms[norms > 0].min()
+    units = np.ones_like(norms) if is_even else np.where(norms > 0, norms, 1)
+    return A / units, y, units
 
 
 def _run(
@@ -168,9 +209,10 @@ def _run(
     batch_size: int,
     passes: int,
     rng: np.random.Generator,
+    report: Callable[[int, str], bool],
     step_size: float,
-) -> tuple[Vector, float, Ending, int]:
-    """The best point, its misfit, how the run ended, and the number of passes."""
+) -> tuple[Vector, Ending, int]:
+    """The best point, how the run ended, and the number of passes."""
     n, p = A.shape
     blocks = [(A[rows], y[rows]) for rows in np.array_split(rng.permutation(n), n // batch_size)]
     factor = 1.0 if len(blocks) == 1 else 2.0
@@ -183,17 +225,38 @@ def _run(
             gradient = factor * (rows.T @ (rows @ x - results))
             x = tail(x - step_size * head(gradient))
             if not np.max(np.abs(x)) < _FAR:
-                return best, least, Ending.DIVERGED, done
+                return best, Ending.DIVERGED, done
         misfit = float(np.linalg.norm(A @ x - y))
         if misfit < least:
             best, least = x, misfit
         if least <= _EXACT:
-            return best, least, Ending.CONVERGED, done
+            return _refitted(A, y, best != 0)[0], Ending.CONVERGED, done
         if least < _PROGRESS * mark:
             mark, since = least, done
         if done - since >= _PATIENCE:
-            return best, least, Ending.CONVERGED, done
-    return best, least, Ending.STEP_LIMIT, passes
+            return _exchanged(A, y, best, tail), Ending.CONVERGED, done
+        if report(done, f"relative misfit {least:.2g}"):
+            return best, Ending.INTERRUPTED, done
+    return best, Ending.STEP_LIMIT, passes
+
+
+def _refitted(A: np.ndarray, y: np.ndarray, kept: np.ndarray) -> tuple[Vector, float]:
+    """The least-squares solution on the places `kept`, and its misfit."""
+    x = np.zeros(A.shape[1])
+    x[kept] = np.linalg.lstsq(A[:, kept], y)[0]
+    return x, float(np.linalg.norm(A @ x - y))
+
+
+def _exchanged(A: np.ndarray, y: np.ndarray, x: Vector, tail: Callable[[Vector], Vector]) -> Vector:
+    """A point that is optimal on its support, and that no exchange for the nodes of steepest slope improves."""
+    x, misfit = _refitted(A, y, x != 0)
+    while True:
+        slopes, count = np.where(x == 0, A.T @ (A @ x - y), 0), max(np.count_nonzero(x), 1)
+        wider = (_refitted(A, y, (x != 0) | _largest(slopes, more))[0] for more in {1, -(-count // 2), count})
+        found, least = min((_refitted(A, y, tail(v) != 0) for v in wider), key=lambda fit: fit[1])
+        if not least < _PROGRESS * misfit:
+            return x
+        x, misfit = found, least
 
 
 def _projections(
@@ -219,15 +282,3 @@ def _norm(a: np.ndarray) -> float:
     """Without overflow."""
     largest = float(np.max(np.abs(a)))
     return largest * float(np.linalg.norm(a / largest)) if largest > 0 else 0.0
-
-
-def _as_floats(argument: str, value: Any, ndim: int) -> np.ndarray:
-    expected = f"real numbers in an array with {ndim} ax{'es' if ndim > 1 else 'is'}"
-    try:
-        array = np.asarray(value)
-    except Exception:  # rows of different lengths, tracers
-        raise InputError(argument, trees.describe(value), expected) from None
-    if array.dtype.kind not in "iuf" or array.ndim != ndim or array.size == 0:
-        raise InputError(argument, trees.describe(value), expected)
-    check_finite(argument, array)
-    return array.astype(float)

@@ -64,21 +64,26 @@ class ModelState(State):
 
 
 class _SmallGap(StoppingRule):
-    """The gap is at most a share of the largest so far, or within the rounding error of the value."""
+    """The gap is within the rounding error of the value, or a small share of both the value and the largest gap.
+
+    Neither share is enough alone: a constant makes the value large, and a poor start the first gaps. Where the least
+    value is 0 the gap is never a small share of it, and the run goes on until rounding keeps the value from falling.
+    """
 
     needs: ClassVar[frozenset[str]] = frozenset({"value", "gap"})
     tolerance: Any
 
     def init(self) -> Any:
-        return np.float32(0)
+        return np.float32(0), np.float32(np.inf)
 
     def __call__(self, seen: Seen, memory: Any) -> tuple[Array, Any]:
         gap, value = seen.measures["gap"], seen.measures["value"]
-        largest = jnp.maximum(memory, gap)
-        return gap <= jnp.maximum(self.tolerance * largest, 8 * jnp.finfo(value.dtype).eps * jnp.abs(value)), largest
+        largest, last = jnp.maximum(memory[0], jnp.where(jnp.isfinite(gap), gap, 0)), memory[1]
+        is_small = (gap <= self.tolerance * largest) & ((gap <= self.tolerance * jnp.abs(value)) | (value >= last))
+        return is_small | (gap <= 8 * jnp.finfo(value.dtype).eps * jnp.abs(value)), (largest, value)
 
     def describe(self) -> str:
-        return f"a gap of {float(self.tolerance):g} of the largest"
+        return f"a relative gap of {float(self.tolerance):g}"
 
 
 class ModelFunctionCG(Solver):
@@ -166,7 +171,8 @@ def model_function_cg(
 
     **Arguments:**
     - `smoothness`: L, how far f can be from its model: then steps need no search. By default each step searches.
-    - `tolerance`: the run has converged where the gap is at most this share of its largest.
+    - `tolerance`: the run has converged where the gap is at most this share of its largest and of the value.
+      A value that tends to 0 is followed down to its rounding errors.
     - `share`: ρ, the least share of the predicted decrease; `shrink`: δ, the factor between two steps that are tried;
       `first`: γ̄, the first of them; `searches`: how many are tried.
 

@@ -10,6 +10,7 @@ The path has the same limits in direction as training without regularization: se
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -21,10 +22,14 @@ from jaxtyping import Array, Float
 
 from ..core import trees
 from ..core.errors import InputError, check_choice, check_positive, guard
+from ..core.result import Quality, Result
+from ..core.status import Ending, Status
+from ..parts.endings import ended
 from .attention_inputs import read_samples
 
 __all__ = ["AttentionPath", "attention_loss", "attention_path"]
 
+_CLOSE = 0.05  # the largest gap of a stationary point, as a share of what it has gained
 _STEPS = 1000  # for each radius
 _SHARES = 0.5 ** np.arange(24)  # of the way to the corner of the ball that are tried
 
@@ -43,12 +48,32 @@ def attention_loss(W: Any, tokens: Any, queries: Any, labels: Any, head: Any) ->
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class AttentionPath:
-    """For each norm in `radii` the matrix in `weights` and its loss in `losses`."""
+class AttentionPath(Result):
+    """For each norm in `radii` the matrix in `weights` and its loss in `losses`; a `Result` whose `x` are the weights.
+
+    `gaps`: by how much the linearized loss falls in each ball; `baseline`: the loss of W = 0; `steps`: of all radii.
+    """
 
     radii: Float[np.ndarray, " r"]
     weights: Float[np.ndarray, "r d e"]
     losses: Float[np.ndarray, " r"]
+    gaps: Any = 0.0
+    baseline: float = math.nan
+    steps: int = 0
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def x(self) -> Float[np.ndarray, "r d e"]:
+        return self.weights
+
+    @property
+    def status(self) -> Status:
+        is_stationary = np.all(self.gaps <= _CLOSE * (self.baseline - self.losses) + 1e-12)
+        return ended("attention_path", Ending.CONVERGED if is_stationary else Ending.STEP_LIMIT, self.steps)
+
+    @property
+    def quality(self) -> Quality:
+        return Quality("last loss", float(self.losses[-1]), self.baseline, "even attention")
 
     def correlations(self, W: Any) -> Float[np.ndarray, " r"]:
         """The cosine of the angle between each matrix and `W`, such as that of a `TokenSVM`."""
@@ -58,7 +83,7 @@ class AttentionPath:
 
     def __str__(self) -> str:
         rows = zip(self.radii, self.losses, strict=True)
-        return "\n".join(["norm      loss", *(f"{radius:<10.4g}{loss:.6g}" for radius, loss in rows)])
+        return self.summary("norm      loss", *(f"{radius:<10.4g}{loss:.6g}" for radius, loss in rows))
 
 
 def attention_path(
@@ -75,7 +100,7 @@ def attention_path(
     loss is not convex: what is found is a local minimum.
 
     **Arguments:**
-    - `tokens`, `queries`, `labels`, `head`: as for `attention_loss`.
+    - `tokens`, `queries`, `labels`, `head`: as for `attention_loss`; labels may also be 1 and 0.
     - `radii`: by default 1, 2, 4, … 64, where tokens and queries of norm 1 on average are the unit.
     - `norm`: "frobenius" or "nuclear".
 
@@ -89,8 +114,11 @@ def attention_path(
         signs = np.asarray(labels, float)
     except (TypeError, ValueError):
         signs = np.zeros(0)
+    signs = 2 * signs - 1 if np.all((signs == 0) | (signs == 1)) and signs.any() else signs
     if signs.shape != shape or not np.all(np.abs(signs) == 1):
-        raise InputError("labels", trees.describe(labels), f"an array of shape {shape} with entries 1 and −1")
+        raise InputError(
+            "labels", trees.describe(labels), f"an array of shape {shape} with entries 1 and −1, or 1 and 0"
+        )
     if radii is None:
         sizes = np.mean(np.linalg.norm(x, axis=2)) * np.mean(np.linalg.norm(z, axis=1))
         radii = (2.0 ** np.arange(7) / sizes).tolist()
@@ -105,8 +133,10 @@ def attention_path(
         start = jnp.zeros((x.shape[2], z.shape[1]))
         guard("head", "a function", lambda: jax.eval_shape(lambda W: attention_loss(W, *data), start))
         ordered = np.sort(np.asarray(sizes, float))
-        weights, losses = _follow(data, start, jnp.asarray(ordered), norm == "nuclear")
-        return AttentionPath(ordered, np.asarray(weights), np.asarray(losses))
+        *found, steps = map(np.asarray, _follow(data, start, jnp.asarray(ordered), norm == "nuclear"))
+        return AttentionPath(
+            ordered, found[0], found[1], found[2], float(attention_loss(start, *data)), int(steps.sum())
+        )
 
 
 def _vector(head: Any, d: int) -> Float[np.ndarray, " d"]:
@@ -120,7 +150,7 @@ def _vector(head: Any, d: int) -> Float[np.ndarray, " d"]:
 
 
 @eqx.filter_jit
-def _follow(data: Any, start: Array, radii: Float[Array, " r"], nuclear: bool) -> tuple[Array, Array]:
+def _follow(data: Any, start: Array, radii: Float[Array, " r"], nuclear: bool) -> tuple[Array, ...]:
     def loss(W: Array) -> Array:
         return attention_loss(W, *data)
 
@@ -131,7 +161,7 @@ def _follow(data: Any, start: Array, radii: Float[Array, " r"], nuclear: bool) -
             return -radius * jnp.outer(left[:, 0], right[0])
         return -radius * gradient / jnp.maximum(jnp.linalg.norm(gradient), jnp.finfo(gradient.dtype).tiny)
 
-    def minimize(start: Array, radius: Array) -> tuple[Array, tuple[Array, Array]]:
+    def minimize(start: Array, radius: Array) -> tuple[Array, tuple[Array, ...]]:
         def step(carry: tuple[Array, Array, Array, Array]) -> tuple[Array, Array, Array, Array]:
             W, value, _, steps = carry
             way = corner(jax.grad(loss)(W), radius) - W
@@ -146,7 +176,8 @@ def _follow(data: Any, start: Array, radii: Float[Array, " r"], nuclear: bool) -
             )
 
         begun = (start, loss(start), jnp.bool_(True), jnp.int32(0))
-        found, value, _, _ = jax.lax.while_loop(lambda carry: carry[2] & (carry[3] < _STEPS), step, begun)
-        return found, (found, value)
+        found, value, _, steps = jax.lax.while_loop(lambda carry: carry[2] & (carry[3] < _STEPS), step, begun)
+        gradient = jax.grad(loss)(found)
+        return found, (found, value, jnp.vdot(gradient, found - corner(gradient, radius)), steps)
 
     return jax.lax.scan(minimize, start, radii)[1]

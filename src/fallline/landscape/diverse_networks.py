@@ -40,7 +40,7 @@ import optax
 from jaxtyping import Array, Float, PyTree
 
 from ..core.errors import InputError, check_count, check_nonnegative, is_traced
-from ..core.inputs import as_floats
+from ..core.inputs import as_float64, as_floats
 from .arc_cosine import arc_cosine_kernel
 from .linearized import as_targets, linearize
 
@@ -48,7 +48,6 @@ __all__ = ["Diversity", "discrepancy", "diversify", "diversity", "kernel_limit"]
 
 _ANGLES = 4096  # at which the expectation is summed
 _NUDGE = 1e-2  # an angle
-_ZERO = 1e-13  # eigenvalues up to this part of the largest are rounding errors
 
 
 @dataclasses.dataclass(frozen=True)
@@ -97,14 +96,10 @@ def diversity(
     here = linearize(predict, model, inputs)
     wanted = as_targets(targets, here)
     residuals, m = here.predicted - wanted, wanted.size
-    values = np.linalg.eigvalsh(here.gram)
-    rank = int(np.sum(values > _ZERO * m * values[-1]))
-    smallest = float(np.sqrt(values[0])) if rank == m else 0.0
-    norm = float(np.sqrt(max(residuals @ here.gram @ residuals, 0)) / m)
+    rank, smallest, largest = int(np.count_nonzero(here.singular)), float(here.singular[0]), float(here.singular[-1])
+    norm = float(np.linalg.norm(here.singular * (residuals @ here.left))) / m
     bound = m * norm**2 / (2 * smallest**2) if smallest else np.inf
-    return Diversity(
-        m, rank, smallest, float(np.sqrt(values[-1])), float(np.mean(residuals**2) / 2), norm, float(bound)
-    )
+    return Diversity(m, rank, smallest, largest, float(np.mean(residuals**2) / 2), norm, float(bound))
 
 
 def kernel_limit(inputs: Float[Any, "m d"]) -> float:
@@ -112,7 +107,7 @@ def kernel_limit(inputs: Float[Any, "m d"]) -> float:
 
     **Arguments:** `inputs` — one row for each example.
     """
-    x = np.asarray(as_floats("inputs", inputs, "an array with one row for each example", ndim=2), np.float64)
+    x = as_float64("inputs", inputs, "an array with one row for each example", ndim=2)
     with jax.enable_x64(True):
         kernel = np.asarray(arc_cosine_kernel(jnp.asarray(x), jnp.asarray(x), 0))
     return max(float(np.linalg.eigvalsh(kernel * (x @ x.T))[0]), 0.0)

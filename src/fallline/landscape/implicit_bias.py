@@ -45,10 +45,14 @@ from jaxtyping import Array, Float, PyTree
 from scipy.optimize import linprog, nnls
 
 from ..core import trees
-from ..core.errors import InputError, check_choice, check_flag, check_rate, is_traced
-from ..core.inputs import as_floats
+from ..core.errors import InputError, RunError, check_choice, check_flag, check_rate, is_traced
+from ..core.inputs import as_float64, as_floats
+from ..core.result import Quality, Result
+from ..core.status import Ending, Status
+from ..parts.endings import ended
 from ..parts.line_search import armijo
 from ..parts.mirror import Euclidean, Mirror
+from .separation import feasible_point, shortest_point
 
 __all__ = ["Interpolation", "Margin", "implicit_bias", "largest_margin", "steepest_descent"]
 
@@ -56,21 +60,33 @@ _MOST = 500  # steps of Newton's method
 
 
 @dataclasses.dataclass(frozen=True)
-class Interpolation:
-    """The solution `x` of Xw = y that mirror descent ends at.
+class Interpolation(Result):
+    """The solution `x` of Xw = y that mirror descent ends at, a `Result`.
 
-    `divergence`: D_ψ(x, w₀), the least of all solutions; `misfit`: ‖Xx − y‖ / ‖y‖; `exact`: whether that is rounding.
+    `divergence`: D_ψ(x, w₀), the least of all solutions; `misfit`: ‖Xx − y‖ / ‖y‖; `exact`: whether that is rounding;
+    `steps`: of Newton's method.
     """
 
     x: Float[np.ndarray, " d"]
     divergence: float
     misfit: float
     exact: bool
+    steps: int = 0
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def status(self) -> Status:
+        return ended("implicit_bias", Ending.CONVERGED if self.exact else Ending.INFEASIBLE, self.steps)
+
+    @property
+    def quality(self) -> Quality:
+        return Quality("relative misfit", self.misfit, 1.0, "weights of 0")
 
     def __str__(self) -> str:
         if not self.exact:
-            return f"no solution in the domain of the mirror map was found: the nearest misses y by {self.misfit:.2g}"
-        return f"the solution of least divergence from the start, {self.divergence:.6g}; misfit {self.misfit:.1e}"
+            missed = f"the nearest misses y by {self.misfit:.2g}"
+            return self.summary(f"no solution in the domain of the mirror map was found: {missed}")
+        return self.summary(f"the solution of least divergence from the start, {self.divergence:.6g}")
 
 
 def implicit_bias(X: Any, y: Any, mirror: Mirror | None = None, start: Any = None) -> Interpolation:
@@ -107,15 +123,20 @@ def implicit_bias(X: Any, y: Any, mirror: Mirror | None = None, start: Any = Non
         raise InputError("start", trees.describe(start), expected)
     start = jnp.broadcast_to(start, rows.shape[1:])
     psi.check_start(start)
-    x = np.asarray(_limit(psi, start, jnp.asarray(basis, dtype), jnp.asarray(attained / sizes[seen], dtype)))
+    with jax.enable_x64(True):  # small weights of large columns are lost in 32 bits
+        x, steps = _limit(psi, np.asarray(start, float), basis, attained / sizes[seen])
+    x = np.asarray(x).astype(dtype)
     missed = float(np.linalg.norm(rows @ x - values))
     # Large entries of x may cancel in Xx, and their rounding with them.
     rounding = float(jnp.finfo(dtype).eps) * max(1e3 * size, 16 * float(np.linalg.norm(np.abs(rows) @ np.abs(x))))
-    return Interpolation(x, float(psi.divergence(x, start)), missed / (size or 1), missed <= rounding)
+    is_exact, warnings = missed <= rounding, ()
+    if is_exact and missed > 0.01 * float(np.linalg.norm(values - values.mean()) or size):
+        warnings = (f"X: in these units the precision of the weights leaves a misfit of {missed / size:.2g}",)
+    return Interpolation(x, float(psi.divergence(x, start)), missed / (size or 1), is_exact, int(steps), warnings)
 
 
 @jax.jit
-def _limit(psi: Mirror, start: Array, basis: Float[Array, "r d"], values: Float[Array, " r"]) -> Float[Array, " d"]:
+def _limit(psi: Mirror, start: Any, basis: Float[Any, "r d"], values: Float[Any, " r"]) -> tuple[Array, Array]:
     """w(ν) = ∇ψ⁻¹(∇ψ(w₀) + Qᵀν) with Qw = q, by Newton's method with a line search on ‖Qw(ν) − q‖²."""
     origin = psi.gradient(start)
 
@@ -142,7 +163,8 @@ def _limit(psi: Mirror, start: Array, basis: Float[Array, "r d"], values: Float[
 
     # A small ν: some maps have no second derivative at 0, and exponentials of a large one overflow.
     nu = 0.1 * values / jnp.maximum(jnp.max(jnp.abs(_times(basis.T, values))), 1e-30)
-    return point(jax.lax.while_loop(goes_on, improve, (nu, off(nu), jnp.bool_(True), jnp.int32(0)))[0])
+    nu, _, _, steps = jax.lax.while_loop(goes_on, improve, (nu, off(nu), jnp.bool_(True), jnp.int32(0)))
+    return point(nu), steps
 
 
 _times = functools.partial(jnp.matmul, precision="highest")
@@ -162,7 +184,7 @@ class Margin:
 
     def share(self, w: Any) -> float:
         """The margin of the weights `w` as a share of the largest: 1 at best, negative where an example is wrong."""
-        w = np.asarray(as_floats("w", w, f"an array of shape {self.x.shape}", ndim=1), float)
+        w = as_float64("w", w, f"an array of shape {self.x.shape}", ndim=1)
         if w.shape != self.x.shape or not w.any():
             raise InputError("w", trees.describe(w), f"an array of shape {self.x.shape} that is not zero")
         return float(np.min(self.signed @ w) / np.linalg.norm(w, _ORDER[self.norm]) / self.margin)
@@ -183,6 +205,7 @@ def largest_margin(X: Any, labels: Any, norm: str = "l2") -> Margin:
     with two different values; `norm`: "l2", "l1" or "linf".
 
     **Raises:** `InputError` for data of another kind, and for classes that no hyperplane through 0 separates.
+    `RunError` where one does, but the columns are too uneven to find the best in 64 bits.
     """
     check_choice("norm", norm, _ORDER)
     try:
@@ -193,25 +216,44 @@ def largest_margin(X: Any, labels: Any, norm: str = "l2") -> Margin:
         got = f"{len(classes)} different values{' with NaN' if np.any(classes != classes) else ''}"
         raise InputError("labels", got, "two: one for each class")
     rows, signs = _examples(X, 2.0 * sides - 1, "labels")
-    scale = np.max(np.abs(rows)) or 1.0
-    signed = signs[:, None] * rows / scale
-    n, d = signed.shape
-    if norm == "l2":  # the least w with Zw ≥ 1 is the residual of a problem with λ ≥ 0
-        weights, _ = nnls(np.vstack([signed.T, np.ones(n)]), np.append(np.zeros(d), 1.0))
-        left = 1 - np.sum(weights)
-        w = signed.T @ weights / left if left > 1e-12 else np.zeros(d)
-    else:  # w = u − v with u, v ≥ 0; the size of w is Σ u + v, or a bound t of each entry
-        wide = norm == "l1"
-        cost = np.ones(2 * d) if wide else np.append(np.zeros(2 * d), 1.0)
-        sides = np.hstack([-signed, signed] if wide else [-signed, signed, np.zeros((n, 1))])
-        if not wide:
-            sides = np.vstack([sides, np.hstack([np.eye(d), np.eye(d), -np.ones((d, 1))])])
-        found = linprog(cost, sides, np.append(-np.ones(n), np.zeros(len(sides) - n)))
-        w = found.x[:d] - found.x[d : 2 * d] if found.success else np.zeros(d)
+    signed, ones, none = signs[:, None] * rows, np.ones(len(rows)), np.zeros(len(rows), bool)
+    w = _least_distance(signed) if norm == "l2" else None
+    if w is None:
+        w = feasible_point(signed, ones, none)
+        if w is None:
+            expected = "classes on two sides of a hyperplane through 0"
+            raise InputError("labels", "classes that are not separable", expected)
+        w = shortest_point(signed, ones, none, w)
+    if norm != "l2":
+        w = _least_by_program(signed, norm, w)
     size = np.linalg.norm(w, _ORDER[norm])
-    if size == 0 or np.min(signed @ w) < 0.5:
-        raise InputError("labels", "classes that are not separable", "classes on two sides of a hyperplane through 0")
-    return Margin(w / size, float(np.min(signed @ w) / size * scale), norm, signed * scale)
+    return Margin(w / size, float(np.min(signed @ w) / size), norm, signed)
+
+
+def _least_distance(signed: Float[np.ndarray, "n d"]) -> Float[np.ndarray, " d"] | None:
+    """The least w with Zw ≥ 1, as the residual of a problem with λ ≥ 0. This is fast, but None for narrow margins."""
+    scale, (n, d) = np.max(np.abs(signed)) or 1.0, signed.shape
+    weights, _ = nnls(np.vstack([signed.T / scale, np.ones(n)]), np.append(np.zeros(d), 1.0))
+    left = 1 - np.sum(weights)
+    w = weights @ signed / (scale**2 * left) if left > 1e-7 else np.zeros(d)
+    return w if abs(np.min(signed @ w) - 1) < 1e-7 else None
+
+
+def _least_by_program(signed: Float[np.ndarray, "n d"], norm: str, near: np.ndarray) -> Float[np.ndarray, " d"]:
+    """The least w with Zw ≥ 1 in the norm "l1" or "linf", by a linear program in the units of the Euclidean one."""
+    (n, d), size, wide = signed.shape, np.linalg.norm(near), norm == "l1"
+    # w = units · (u − v) with u, v ≥ 0; the size of w is Σ u + v, or a bound t of each entry.
+    units = 1 / np.maximum(np.median(np.abs(signed), axis=0), 1 / size)
+    rows, prices = signed * units, units / size
+    cost = np.tile(prices, 2) if wide else np.append(np.zeros(2 * d), 1.0)
+    sides = np.hstack([-rows, rows] if wide else [-rows, rows, np.zeros((n, 1))])
+    if not wide:
+        sides = np.vstack([sides, np.hstack([np.diag(prices), np.diag(prices), -np.ones((d, 1))])])
+    found = linprog(cost, sides, np.append(-np.ones(n), np.zeros(len(sides) - n)))
+    w = units * (found.x[:d] - found.x[d : 2 * d]) if found.success else np.zeros(d)
+    if np.min(signed @ w) < 1 - 1e-4:
+        raise RunError("the classes are separable, but in these units the best margin is not found: center the columns")
+    return w
 
 
 def steepest_descent(
@@ -251,8 +293,8 @@ def _examples(X: Any, y: Any, name: str = "y") -> tuple[Float[np.ndarray, "n d"]
     """The data on the host, in 64 bits."""
     if is_traced((X, y)):
         raise InputError("X", "a traced value", "a concrete array: the limit is computed on the host")
-    rows = np.asarray(as_floats("X", X, "a real array of shape (n, d), an example a row", ndim=2), float)
-    values = np.asarray(as_floats(name, y, f"a real array of shape ({len(rows)},)", ndim=1), float)
+    rows = as_float64("X", X, "a real array of shape (n, d), an example a row", ndim=2)
+    values = as_float64(name, y, f"a real array of shape ({len(rows)},)", ndim=1)
     if len(values) != len(rows):
         raise InputError(
             name, trees.describe(values), f"a real array of shape ({len(rows)},), a number for each row of X"

@@ -18,7 +18,9 @@ from typing import Any, NamedTuple
 import numpy as np
 from jaxtyping import Bool, Float
 
+from ..core.memory import check_allocation
 from ..parts.bounded_quadratic import bounded_quadratic
+from .separation import feasible_point, shortest_point
 
 __all__ = ["Constraints", "least_norm"]
 
@@ -97,8 +99,20 @@ def _frobenius(given: Constraints) -> Float[np.ndarray, "d e"] | None:
     if missed > allowed:  # the constraints are dependent, or no matrix meets them
         W = given.combine(_least_distance(gram, given.least, given.exact))
         off = given.scores(W) - given.least
-        return None if np.max(np.where(given.exact, np.abs(off), -off)) > allowed else W
+        return _without_gram(given) if np.max(np.where(given.exact, np.abs(off), -off)) > allowed else W
     return given.combine(u)
+
+
+def _without_gram(given: Constraints) -> Float[np.ndarray, "d e"] | None:
+    """W from the products dₖzₖᵀ themselves, whose Gram matrix loses small coordinates; None where there is none."""
+    count, entries = len(given.rows), given.rows.shape[1] * given.queries.shape[1]
+    check_allocation("tokens", f"{count} pairs that may not be separable", 32.0 * count * entries, "give fewer")
+    products = (given.rows[:, :, None] * given.queries[:, None, :]).reshape(len(given.rows), -1)
+
+    w = feasible_point(products, given.least, given.exact)
+    if w is None:
+        return None
+    return shortest_point(products, given.least, given.exact, w).reshape(given.rows.shape[1], -1)
 
 
 def _least_distance(gram: Any, least: Any, exact: Any) -> Float[np.ndarray, " m"]:

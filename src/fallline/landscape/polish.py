@@ -7,7 +7,8 @@ them, with the Lagrangian L = F + Σ λ_b z_b of the smooth piece F on which the
     min_d  ∇Fᵀd + ½ dᵀ∇²L d   with  z_b + ∇z_bᵀd = 0 for b ∈ B,  ‖d‖ ≤ Δ
 
 A kink that a step meets, and behind which the loss rises, joins B. One whose multiplier says that the loss falls on one
-side, λ_b < 0 or λ_b > μ_b (see `relu_local_optimality`), leaves it.
+side, λ_b < 0 or λ_b > μ_b (see `relu_local_optimality`), leaves it. Before the run ends, the kinks on which the point
+rests join B too.
 
 Each coordinate is counted in units that come from the Hessian, so that those of the data do not matter.
 
@@ -49,7 +50,8 @@ _ROUNDS = 30  # in which the units of the coordinates are found
 
 class PolishState(State):
     """`gaps`: z for all kinks; `sides`: whether the point is on the positive side of each; `held`: the set B;
-    `multipliers`: λ; `twins`: the kinks that repeated examples share, as `Kinked.with_twins` finds them."""
+    `multipliers`: λ; `twins`: the kinks that repeated examples share, as `Kinked.with_twins` finds them;
+    `near`: up to which |z| the point is on a kink, −1 for the kinks that were held for this reason before."""
 
     gaps: Float[Array, " gaps"]
     sides: Bool[Array, " gaps"]
@@ -57,6 +59,7 @@ class PolishState(State):
     multipliers: Float[Array, " gaps"]
     twins: Int[Array, " gaps"]
     radius: Float[Array, ""]
+    near: Float[Array, " gaps"]
 
 
 class Across(NamedTuple):
@@ -124,7 +127,7 @@ class Polish(Solver):
         value, gradient = problem.value_and_gradient(x)
         gaps, twins = Kinked.of(problem).with_twins(x)
         radius = jnp.full_like(value, jnp.inf, gaps.dtype)  # until the first Hessian is known
-        parts = (gaps, gaps > 0, jnp.zeros(gaps.shape, bool), jnp.zeros_like(gaps), twins, radius)
+        parts = (gaps, gaps > 0, jnp.zeros(gaps.shape, bool), jnp.zeros_like(gaps), twins, radius, _rounding(gaps))
         calls, norm = Calls(gradient=1, value=1, hvp=0), trees.norm(gradient)
         return PolishState(x, calls, *parts, value=value, gradient_norm=norm, done=jnp.bool_(False))
 
@@ -141,7 +144,7 @@ class Polish(Solver):
         units, plain = _units(hessian), jnp.linalg.norm(normals, axis=1)
         slope, hessian, normals = slope * units, hessian * jnp.outer(units, units), normals * units
         size = jnp.maximum(jnp.linalg.norm(flat / units), jnp.linalg.norm(slope))
-        limit = jnp.where(jnp.isinf(state.radius), _FIRST_RADIUS * size, state.radius)
+        limit = jnp.where(jnp.isinf(state.radius) | (state.radius == 0), _FIRST_RADIUS * size, state.radius)
         across = Across.of(normals, places < state.gaps.size)
         back = across.change(-gaps)
         # Across the kinks the model has no slope, and any large curvature does.
@@ -178,21 +181,31 @@ class Polish(Solver):
         grown = jnp.where(hits, limit, way.share * length)
         grown = jnp.where(way.share == 1, jnp.where(shift > 0, 2, 1) * limit, grown)
         radius = jnp.where(better, grown, length / 4)
+        held = held.at[freed].set(False, mode="drop") & ~dependent
+
+        # The point may rest on kinks that no step has met. Only their multipliers tell whether the loss falls there.
+        rests = ~frees & ~(better & hits) & ((promised <= rounding) | (radius <= eps * size))
+        near = jnp.where(state.near < 0, state.near, jnp.maximum(state.near, _rounding(gaps)))
+        untested = rests & ~held & (jnp.abs(gaps) <= near) & (twins == jnp.arange(gaps.size))
+        untested &= jnp.cumsum(untested) <= n - jnp.sum(held)
+        radius = jnp.where(jnp.any(untested) | (frees & (radius <= eps * size)), jnp.inf, radius)
+        is_positive = multipliers[worst] - limits[worst] > -multipliers[worst]
         return PolishState(
             point,
             state.calls + Calls(gradient=1 + n, hvp=n, value=2 + _KINKS + len(_SHARES)),
             gaps,
-            jnp.where(state.twins == freed, multipliers[worst] > 0, sides),
-            held.at[freed].set(False, mode="drop") & ~dependent,
+            jnp.where(state.twins == freed, is_positive, sides),
+            held | untested,
             jnp.zeros_like(state.multipliers).at[places].set(multipliers, mode="drop"),
             twins,
             radius,
+            jnp.where(untested, -1, near),
             value=jnp.where(better | ~jnp.isfinite(way.value), way.value, state.value),
             gradient_norm=jnp.hypot(
                 jnp.linalg.norm(rest / units),
                 jnp.max(jnp.maximum(falls, 0) * plain / jnp.where(lengths > 0, lengths, 1)),
             ),
-            done=~frees & ~(better & hits) & ((promised <= rounding) | (radius <= eps * size)),
+            done=rests & ~jnp.any(untested),
         )
 
     def _follow(self, kinked: Kinked, state: PolishState, change: Array, rounding: Array) -> Way:
@@ -215,6 +228,11 @@ class Polish(Solver):
         # Of values that differ by rounding errors the farthest: the last step leads to the minimum itself.
         best = jnp.argmin(jnp.where(jnp.isfinite(values), values - rounding * shares, jnp.inf))
         return Way(shares[best], values[best], jnp.minimum(kinks[best], count))
+
+
+def _rounding(gaps: Float[Array, " gaps"]) -> Float[Array, " gaps"]:
+    """What rounding leaves of these z after a step onto their kinks."""
+    return 64 * jnp.finfo(gaps.dtype).eps * jnp.abs(gaps)
 
 
 def _units(hessian: Float[Array, "n n"]) -> Float[Array, " n"]:

@@ -32,16 +32,19 @@ import optax
 from jaxtyping import Array, Float
 
 from ..core import loop, trees
-from ..core.errors import InputError, check_count, check_nonnegative, in_one_line
+from ..core.errors import InputError, check_count, check_flag, check_nonnegative, in_one_line
 from ..core.inputs import as_floats
 from ..core.optimizer import optimizer
 from ..core.problem import Problem
+from ..core.result import Quality, Result
 from ..core.setup import check_key
 from ..core.status import Status
 from ..core.stopping import gradient_norm
+from ..parts.scaling import warn_if_unscaled
 
 __all__ = ["QuadraticFit", "QuadraticNetwork", "quadratic_network"]
 
+_CLOSE, _ROUNDING = 0.1, 1e-4  # the largest gap of a success: a share of the value and the gain, or of the baseline
 Loss = Callable[[Array, Array], Array]
 
 
@@ -112,15 +115,30 @@ def predict(weights: Float[Array, "units d"], inputs: Any) -> Float[Array, " n"]
 
 
 @dataclasses.dataclass(frozen=True)
-class QuadraticFit:
+class QuadraticFit(Result):
     """A trained network: `weights` W of shape (units, d), the objective's `value`, its `gap` to the global optimum
-    (an upper bound), the `rank` of WᵀW, and how training ended."""
+    (an upper bound), the `rank` of WᵀW, and how training ended. It is a `Result` whose `x` are the weights, and a
+    success if the gap is small beside what was gained on `baseline`, the value without any unit."""
 
     weights: Float[np.ndarray, "units d"]
     value: float
     gap: float
     rank: int
     status: Status
+    baseline: float = math.nan
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def x(self) -> Float[np.ndarray, "units d"]:
+        return self.weights
+
+    @property
+    def success(self) -> bool:
+        return self.gap <= max(_CLOSE * min(self.value, self.baseline - self.value), _ROUNDING * self.baseline)
+
+    @property
+    def quality(self) -> Quality:
+        return Quality("objective", self.value, self.baseline, "no units")
 
     def __call__(self, X: Any) -> Float[np.ndarray, " n"]:
         """The predictions for the rows of `X`, of shape (n, d)."""
@@ -131,7 +149,7 @@ class QuadraticFit:
         return np.asarray(predict(jnp.asarray(self.weights), rows))
 
     def __str__(self) -> str:
-        return (
+        return self.summary(
             f"objective {self.value:.6g}, at most {self.gap:.2g} above the global optimum; "
             f"{len(self.weights)} units of rank {self.rank}; {self.status}"
         )
@@ -146,6 +164,7 @@ def quadratic_network(
     loss: Loss = squared,
     steps: int = 5000,
     key: Array | int = 0,
+    standardize: bool = False,
 ) -> QuadraticFit:
     """Train a network with squares to the global optimum, and say how far from it the result can be.
 
@@ -154,6 +173,8 @@ def quadratic_network(
     - `units`: by default ⌈√(2n)⌉, or d where that is less: enough for the guarantee.
     - `weight_decay`: λ; by default a hundredth of the least λ for which all weights vanish.
     - `steps`: the most steps of L-BFGS; `key`: of the start.
+    - `standardize`: whether the decay is that of the weights of columns with a root mean square of 1. Without it there
+      is a warning where the columns are uneven. The weights are in the units of `X` either way.
 
     **Raises:** `InputError` for data and numbers that cannot be used.
     """
@@ -164,7 +185,14 @@ def quadratic_network(
     check_count("steps", steps, 1)
     # Entries of size 1, whatever the units of X: the weights are divided by the same number in the end.
     unit = math.sqrt(float(np.mean(np.square(problem.inputs, dtype=float)))) or 1.0
-    rows, decay = problem.inputs / unit, problem.weight_decay / unit**2
+    decay, warnings = problem.weight_decay / unit**2, ()
+    check_flag("standardize", standardize)
+    if standardize or weight_decay == 0:  # without a decay the units of a column change nothing
+        sizes = np.sqrt(np.mean(np.square(np.asarray(problem.inputs), dtype=float), axis=0))
+        unit, decay = np.where(sizes > 0, sizes, 1).astype(problem.inputs.dtype), problem.weight_decay
+    else:
+        warnings = warn_if_unscaled("X", X)
+    rows = problem.inputs / unit
     if weight_decay is None:
         slope = QuadraticNetwork(rows, y, 0.0, loss).slope(jnp.zeros((1, d), rows.dtype))
         decay = 0.02 * max(-float(np.linalg.eigvalsh(np.asarray(slope))[0]), 0.0)
@@ -177,4 +205,5 @@ def quadratic_network(
     run = loop.run(problem, start, optimizer(optax.lbfgs), steps=steps, stop=rule)
     sizes = np.linalg.svd(np.asarray(run.x, float), compute_uv=False)
     rank = int(np.sum(sizes > 1e-3 * max(sizes[0], size)))
-    return QuadraticFit(np.asarray(run.x / unit), float(run.value), float(problem.gap(run.x)), rank, run.status)
+    value, gap, baseline = float(run.value), float(problem.gap(run.x)), float(problem.value(0 * start))
+    return QuadraticFit(np.asarray(run.x / unit), value, gap, rank, run.status, baseline, warnings)

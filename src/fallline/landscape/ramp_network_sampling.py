@@ -25,7 +25,8 @@ noise σ the risk of the best network with path variation V is of the order V σ
 
 Departures: the best of several drawings on the data; systematic resampling, which varies less than independent paths;
 several outputs, each with its share of the paths; inputs are measured by their largest values in the data, so that
-their units do not matter.
+their units do not matter. Inputs far from 0 are centered first, which can give each unit of the first layer a bias,
+and the bias of an output far from 0 is kept as it is.
 
 Ordinary training leaves so large a V that a sparse network needs most of the weights. Train with `path_variation` as a
 penalty first.
@@ -44,22 +45,28 @@ from jaxtyping import Array, Float, PyTree
 
 from ..core import inputs, trees
 from ..core.errors import InputError, check_count, check_flag, check_nonnegative
+from ..core.result import Quality, Result
 from ..core.setup import check_key
+from ..core.status import Ending, Status
 from ..core.tracing.marks import Operation, follow
 from ..parts.dense import DenseNetwork, as_network
-from ..parts.layers import activations, dense_layers, with_layers
+from ..parts.endings import ended
+from ..parts.layers import activations, dense_layers, has_biases, with_layers
 
 __all__ = ["SparseNetwork", "path_variation", "risk_bound", "sample_sparse"]
 
+_POOR = 0.5  # a larger error is no success
+_FAR = 3.0  # standard deviations from 0, from which on a mean is taken out
 _Matrix = Float[np.ndarray, "out in"]
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class SparseNetwork:
-    """A sparse network that stands for a trained one.
+class SparseNetwork(Result):
+    """A sparse network that stands for a trained one, a `Result` whose `x` is the model.
 
     `model`: of the kind that was given; `nonzeros` of its `weights`, biases among them; `variation`: V; `error`: the
-    root mean square difference of the outputs on the data, relative to the outputs themselves.
+    root mean square difference of the outputs on the data, relative to their standard deviation, so that their mean has
+    the error 1; `repeats`: the number of drawings. It is a success up to an error of a half.
     """
 
     model: Any
@@ -67,12 +74,26 @@ class SparseNetwork:
     weights: int
     variation: float
     error: float
+    repeats: int = 0
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def x(self) -> Any:
+        return self.model
+
+    @property
+    def status(self) -> Status:
+        return ended("sample_sparse", Ending.CONVERGED if self.error <= _POOR else Ending.POOR_FIT, self.repeats)
+
+    @property
+    def quality(self) -> Quality:
+        return Quality("relative error", self.error, 1.0, "the mean output")
 
     def __str__(self) -> str:
         words = f"{self.nonzeros:,} of {self.weights:,} weights are left; the outputs differ by {self.error:.1%}"
-        if self.error > 0.5:
+        if self.error > _POOR:
             words += f": draw more paths, or train with a penalty on the path variation, now {self.variation:.3g}"
-        return words
+        return self.summary(words)
 
 
 def path_variation(model: PyTree, bound: Any) -> Float[Array, ""]:
@@ -139,20 +160,42 @@ def sample_sparse(
     flat = jnp.asarray(rows).reshape(len(rows), -1)
     if flat.shape[1] != (d := layers.weights[0].shape[1]):
         raise InputError("data", trees.describe(rows), f"{d} numbers in each row, as the model takes")
-    bound = np.max(np.abs(np.asarray(flat, np.float64)), axis=0)
-    wanted = layers(flat)
-    if not (size := float(jnp.linalg.norm(wanted))):
+    wanted = np.asarray(layers(flat), np.float64)
+    if not wanted.any():
         raise InputError("model", "a network that is 0 for all data", "one with other outputs")
-    matrices = _normalized(layers, bound)
-    drawn = [
-        _sparse(matrices, _paths(matrices, paths, rng, systematic=systematic), bound, layers) for _ in range(repeats)
-    ]
-    errors = [float(jnp.linalg.norm(one(flat) - wanted)) / size for one in drawn]
+    size = float(np.linalg.norm(wanted - wanted.mean(axis=0) if np.ptp(wanted, axis=0).any() else wanted))
+    if isinstance(model, DenseNetwork):
+        biased = [bias is not None for bias in layers.biases]
+    else:
+        biased = has_biases(model, jnp.asarray(rows[0]))
+    examples = np.asarray(flat, np.float64)
+    center = _far_mean(examples) * biased[0]
+    offset = np.where(_far_mean(wanted) != 0, layers.biases[-1], 0) if biased[-1] else np.zeros(wanted.shape[1])
+    bound = np.max(np.abs(examples - center), axis=0)
+    matrices = _normalized(_shifted(layers, center, -offset), bound)
+    counts = (_paths(matrices, paths, rng, systematic=systematic) for _ in range(repeats))
+    drawn = [_shifted(_sparse(matrices, steps, bound, layers), -center, offset) for steps in counts]
+    errors = [float(np.linalg.norm(np.asarray(one(flat)) - wanted)) / size for one in drawn]
     best = drawn[int(np.argmin(errors))]
     sparse = best if isinstance(model, DenseNetwork) else with_layers(model, jnp.asarray(rows[0]), best)
     nonzeros = sum(int(np.count_nonzero(leaf)) for leaf in jax.tree.leaves(best))
     total = trees.flat_size(inputs.split(model, name="model")[0])
-    return SparseNetwork(sparse, nonzeros, total, float(np.sum(np.abs(matrices[-1]))), min(errors))
+    return SparseNetwork(sparse, nonzeros, total, float(np.sum(np.abs(matrices[-1]))), min(errors), int(repeats))
+
+
+def _far_mean(rows: np.ndarray) -> np.ndarray:
+    """The mean of the columns that vary far from 0, and 0 for the others."""
+    means = rows.mean(axis=0)
+    return np.where((np.abs(means) > _FAR * rows.std(axis=0)) & (np.ptp(rows, axis=0) > 0), means, 0)
+
+
+def _shifted(layers: DenseNetwork, before: np.ndarray, after: np.ndarray) -> DenseNetwork:
+    """The network x ↦ f(x + before) + after."""
+    biases = list(layers.biases)
+    for k, change in ((0, np.asarray(layers.weights[0], np.float64) @ before), (-1, after)):
+        if (bias := biases[k]) is not None and change.any():
+            biases[k] = jnp.asarray(np.asarray(bias, np.float64) + change, bias.dtype)
+    return DenseNetwork(layers.weights, tuple(biases), layers.activations)
 
 
 def _normalized(layers: DenseNetwork, bound: np.ndarray) -> list[_Matrix]:

@@ -174,7 +174,8 @@ def kink_conditions(problem: Problem, x: PyTree, places: np.ndarray, zero: float
             unclear = f"the gradients of the {count} pre-activations there have rank {rank}: they depend on each other"
         elif count and falls.max() > zero:
             worst = int(np.argmax(falls))
-            across = np.linalg.pinv(normals)[:, worst] * (1 if multipliers[worst] > 0 else -1)
+            side = 1 if multipliers[worst] - limits[worst] > -multipliers[worst] else -1
+            across = side * np.linalg.pinv(normals)[:, worst]
             descent = across / np.linalg.norm(across)
         else:
             error = (10 * slope + 1e-6 * zero) / np.where(lengths > 0, lengths, 1)

@@ -37,7 +37,7 @@ from jaxtyping import Float, PyTree
 
 from ..core import trees
 from ..core.errors import InputError, check_count, check_positive, warn
-from ..core.inputs import as_floats, split
+from ..core.inputs import as_float64, split
 from .linearized import as_targets, linearize
 
 __all__ = ["TrainingPath", "linear_constants", "shortest_path"]
@@ -157,18 +157,17 @@ def shortest_path(
     here = seen[0]
     wanted = seen[-1].predicted if targets is None else as_targets(targets, here)
     misfits = np.array([np.linalg.norm(at.predicted - wanted) for at in seen])
-    spectra = np.array([np.linalg.eigvalsh(at.gram)[[0, -1]] for at in seen])
-    low, high = np.sqrt(np.maximum([spectra[:, 0].min(), spectra[:, 1].max()], 0))
+    low, high = min(at.singular[0] for at in seen), max(at.singular[-1] for at in seen)
     if known is None:
         known = low, high
-    elif max(known[0] - low, high - known[1]) > 1e-5 * high:
+    elif known[0] - low > 1e-5 * low + 1e-14 * high or high - known[1] > 1e-5 * high:
         raise InputError("constants", known, f"α ≤ {low:.4g} and β ≥ {high:.4g}, the singular values on this path")
     least, most = known
-    if not least > 1e-7 * most:
+    if not low > 0:
         least = 0.0
         warn("the predictions' gradients are dependent (α = 0): the bounds from above say nothing")
     residual = here.predicted - wanted
-    nearest = float(np.sqrt(max(residual @ np.linalg.lstsq(here.gram, residual, rcond=1e-13)[0], 0)))
+    nearest = float(np.linalg.norm(residual @ here.left / np.where(here.singular > 0, here.singular, np.inf)))
     steps = np.diff(np.stack(points), axis=0)
     return TrainingPath(
         misfits=misfits,
@@ -198,7 +197,7 @@ def linear_constants(inputs: Float[Any, "m p"], least_slope: float, most_slope: 
     check_positive("most_slope", most_slope)
     if most_slope < least_slope:
         raise InputError("most_slope", most_slope, f"at least least_slope, {least_slope}")
-    x = np.asarray(as_floats("inputs", inputs, "real numbers, one row for each example"), np.float64)
+    x = as_float64("inputs", inputs, "real numbers, one row for each example")
     if x.ndim != 2 or len(x) > x.shape[1]:
         raise InputError("inputs", trees.describe(x), "at most as many rows as columns")
     singular = np.linalg.svd(x, compute_uv=False)

@@ -88,8 +88,13 @@ def _scaled(inputs: _Rows) -> _Rows:
 
 
 def _reduced(inputs: _Rows) -> _Rows:
-    """The examples as unit vectors or 0, in coordinates of their span."""
-    rows, _ = _unit(_scaled(inputs))
+    """The examples as unit vectors or 0, in coordinates of their span in which no unit, offset or outlier shows."""
+    inputs = np.asarray(inputs, np.float64)
+    constant = np.ptp(inputs, axis=0) == 0
+    if np.any(constant & inputs.any(axis=0)):
+        inputs = inputs - np.where(constant, 0, np.median(inputs, axis=0))
+    sizes = [np.median(column[column > _ZERO * column.max()]) if column.any() else 1.0 for column in np.abs(inputs).T]
+    rows, _ = _unit(inputs / sizes)
     _, sizes, right = np.linalg.svd(rows, full_matrices=False)
     return rows @ right[sizes > _ZERO * max(sizes[0], 1)].T
 

@@ -35,12 +35,14 @@ Solve = Callable[[tuple[Array, ...], Any], tuple[tuple[Array, ...], Any]]
 
 
 class Split(NamedTuple):
-    """`copies`: the z_i; `duals`: the λ_i; `weights`: the ρ_i; `memory`: what else the steps use."""
+    """`copies`: the z_i; `duals`: the λ_i; `weights`: the ρ_i; `memory`: what else the steps use;
+    `taken`: how many steps led here."""
 
     copies: tuple[Array, ...]
     duals: tuple[Array, ...]
     weights: tuple[Any, ...]
     memory: Any
+    taken: Any = 0
 
 
 def admm(
@@ -85,7 +87,8 @@ def admm(
         _, count, left = carry
         return (count < steps) & (left > _SMALL)
 
-    return jax.lax.while_loop(goes_on, one_round, (start, jnp.int32(0), jnp.asarray(jnp.inf)))[0]
+    end, count, _ = jax.lax.while_loop(goes_on, one_round, (start, jnp.int32(0), jnp.asarray(jnp.inf)))
+    return end._replace(taken=count)
 
 
 def compiled(*static: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:

@@ -40,10 +40,14 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ..core.errors import InputError, check_count, check_nonnegative, check_positive
+from ..core.errors import InputError, check_count, check_flag, check_nonnegative, check_positive
 from ..core.memory import check_allocation
+from ..core.result import Quality, Result
 from ..core.setup import check_key
+from ..core.status import Ending, Status
 from ..parts.dense import model_named
+from ..parts.endings import ended
+from ..parts.scaling import column_scales, warn_if_unscaled
 from .activation_patterns import count_patterns, list_patterns, sample_patterns
 from .convex_losses import slopes
 from .global_gap import find_gap
@@ -55,17 +59,19 @@ __all__ = ["ConvexNetwork", "convex_relu"]
 
 _FEW = 500  # patterns, of which all are used by default
 _SAMPLED = 50
+_CLOSE = 0.05  # a value has converged that is at most this share of itself above its bound
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class ConvexNetwork:
-    """A trained network.
+class ConvexNetwork(Result):
+    """A trained network, a `Result` whose `x` is the model.
 
     `model`: of the kind of `start`, else a `DenseNetwork`, which takes rows; `value`: the sum of the losses and half
     the penalty times the squares of all weights; `before`: that of `start`; `bound`: no network of any width has a
     lower value, or None where this is not known; `explained`: the share of the targets' variance that is explained, or
     of the examples on the right side; `units`: how many are not zero. With a radius, value and share hold for the worst
-    inputs.
+    inputs. `baseline`: the share that a constant explains; `steps`: of ADMM. With a bound it is a success if the value
+    is within 5% of it, and without one if it explains more than a constant.
     """
 
     model: Any
@@ -74,6 +80,31 @@ class ConvexNetwork:
     bound: float | None
     explained: float
     units: int
+    baseline: float = 0.0
+    steps: int = 0
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def x(self) -> Any:
+        return self.model
+
+    @property
+    def status(self) -> Status:
+        if self.bound is None:
+            return ended("convex_relu", Ending.UNCERTIFIED if self.success else Ending.POOR_FIT, self.steps)
+        if self.success:
+            return ended("convex_relu", Ending.CONVERGED, self.steps)
+        return ended("convex_relu", Ending.STEP_LIMIT, self.steps, "the value is far above its bound; raise `steps`")
+
+    @property
+    def success(self) -> bool:
+        if self.bound is None:
+            return self.explained > self.baseline or self.explained > 1 - _CLOSE
+        return self.value - self.bound <= _CLOSE * self.value
+
+    @property
+    def quality(self) -> Quality:
+        return Quality("share explained", self.explained, self.baseline, "a constant", higher_is_better=True)
 
     def __str__(self) -> str:
         words = f"{self.units} units explain {self.explained:z.1%}; value {self.value:.6g}"
@@ -82,8 +113,8 @@ class ConvexNetwork:
         if not self.units and self.explained < 1:
             words += "; the penalty leaves no unit: lower it"
         if self.bound is None:
-            return f"{words}; other activation patterns may allow less"
-        return f"{words}; no network has less than {self.bound:.6g}"
+            return self.summary(f"{words}; other activation patterns may allow less")
+        return self.summary(f"{words}; no network has less than {self.bound:.6g}")
 
 
 @model_named("start")
@@ -99,19 +130,22 @@ def convex_relu(
     units: int = 0,
     steps: int = 2000,
     key: Any = 0,
+    standardize: bool = False,
 ) -> ConvexNetwork:
     """Train a network with one hidden layer of ReLUs and one output; the result is never worse than `start`.
 
     **Arguments:**
-    - `x`, `y`: one example in each row, and their targets. Columns of similar size are best: the penalty is the same.
+    - `x`, `y`: one example in each row, and their targets.
     - `start`: an Equinox or Flax NNX model, or a list of `(weights, bias)`. Its hidden layer gets wider if that helps.
     - `penalty`: β, with which half the squares of all weights and biases are added to the sum of the losses.
-    - `loss`: "squares" for (f − y)²/2; "hinge" or "logistic" for targets 1 and −1.
+    - `loss`: "squares" for (f − y)²/2; "hinge" or "logistic" for targets 1 and −1, or 1 and 0.
     - `radius`: train for the worst inputs whose entries change by at most so much.
     - `patterns`: how many activation patterns are drawn, or "all"; by default all if there are at most 500, else 50.
     - `units`: draw so many hidden units, and only find the weights behind them.
     - `steps`: of ADMM, at most.
     - `key`: a key of `jax.random`, or a seed.
+    - `standardize`: whether penalty, radius, value and bound are those of standardized columns of `x`. The model takes
+      the columns as they were given. Without it there is a warning where their units decide the answer.
 
     **Raises:** `InputError` for other networks, and for "all" where there are more than 10,000: with their number.
     """
@@ -133,6 +167,15 @@ def convex_relu(
     if start is not None:
         start, old = read_model(start, examples[0])
     first = old or TwoLayers(np.zeros((0, rows.shape[1] + 1)), np.zeros(0), 0.0, (True, True))
+    check_flag("standardize", standardize)
+    center, scale, warnings = np.zeros(rows.shape[1]), np.ones(rows.shape[1]), ()
+    if standardize:
+        scales = column_scales(rows)
+        center, scale = scales.center * first.biased[0], scales.scale
+        rows, first = (rows - center) / scale, first.of_rows(-center / scale, 1 / scale)
+        old = None if old is None else first
+    else:
+        warnings = warn_if_unscaled("x", x, origin_matters=first.biased[0])
     columns = first.columns(rows)
     listed = patterns == "all" or (patterns == "auto" and count_patterns(columns) <= _FEW)
     every = list_patterns(columns) if listed and not units else None
@@ -153,8 +196,8 @@ def convex_relu(
             else:
                 found = fit_patterns(program, ons, begin, theta, steps, loss=loss, moving=every is None)
         new = _balanced(found, first)
-    model = write_model(start, examples[0], new)
-    _, new = read_model(model, examples[0], first.biased)  # with rounded weights
+    model = write_model(start, examples[0], new.of_rows(center, scale))
+    new = read_model(model, examples[0], first.biased)[1].of_rows(-center / scale, 1 / scale)  # with rounded weights
     with jax.enable_x64(True):
         value, explained = objective(new, rows, targets, penalty, loss, radius)
         before = None
@@ -165,7 +208,8 @@ def convex_relu(
         proved = every is not None and not radius
         bound = find_gap(new, rows, targets, penalty, loss, every, 0, rng).bound if proved else None
     alive = int(np.sum(np.any(new.units != 0, axis=1) & (new.outputs != 0)))
-    return ConvexNetwork(model, value, before, bound, explained, alive)
+    baseline = 0.0 if loss == "squares" else float(max(np.mean(targets > 0), np.mean(targets < 0)))
+    return ConvexNetwork(model, value, before, bound, explained, alive, baseline, int(found.steps), warnings)
 
 
 def _with_patterns(first: TwoLayers, count: int) -> Units:
@@ -185,7 +229,7 @@ def _fit_outputs(program: Program, first: TwoLayers, drawn: np.ndarray, theta: A
 
 def _balanced(found: Units, like: TwoLayers) -> TwoLayers:
     """The network with ‖u_j‖ = |a_j|, without units that are 0, unless that makes it narrower than it was."""
-    vectors, signs, offset = (np.asarray(a) for a in found)
+    vectors, signs, offset, _ = (np.asarray(a) for a in found)
     sizes = np.linalg.norm(vectors, axis=1)
     kept = np.argsort(-sizes, kind="stable")[: max(np.count_nonzero(sizes), len(like.units), 1)]
     roots = np.sqrt(sizes[kept])

@@ -48,8 +48,11 @@ from ..core.errors import InputError, check_count, check_fraction
 from ..core.inputs import check_finite
 from ..core.optimizer import optimizer
 from ..core.problem import Problem
+from ..core.result import Quality, Result
 from ..core.solver import Solver, State
+from ..core.status import Ending, Status
 from ..core.stopping import StoppingRule
+from ..parts.endings import ended
 from .scene_labels import as_labels, epoch, generator, left_out, masked_loss
 from .scene_network import FreeNet
 
@@ -57,15 +60,16 @@ __all__ = ["FreeNetTraining", "LandCover", "Scene", "Training", "freenet"]
 
 _COMPONENTS = 30
 _RATE = 5e-3
+_OUTLYING = 5.0  # values are cut at so many times the distance from the median that 1% of them exceed
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class LandCover:
-    """A map of classes.
+class LandCover(Result):
+    """A map of classes, a `Result` whose `x` are the labels; a success if it is `useful`.
 
     `labels`: the class of each pixel, from 1 on; `probabilities`, of shape (height, width, classes); `names` of the
     classes; `accuracy`: the share that is right of the `tested` labels, which were left out of the training (NaN if
-    there are none); `guessed`: the share that the most common class has of them.
+    there are none); `guessed`: the share that the most common class has of them; `status`: of the training.
     """
 
     labels: Int[np.ndarray, "height width"]
@@ -74,6 +78,24 @@ class LandCover:
     accuracy: float
     tested: int
     guessed: float
+    status: Status = dataclasses.field(default_factory=lambda: ended("freenet", Ending.STEP_LIMIT, 0))
+
+    @property
+    def x(self) -> Int[np.ndarray, "height width"]:
+        return self.labels
+
+    @property
+    def success(self) -> bool:
+        is_whole = self.status.ending not in (Ending.DIVERGED, Ending.INTERRUPTED)
+        return self.useful and (is_whole or self.tested > 0)
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        return () if self.tested else ("no labels were left out of the training",)
+
+    @property
+    def quality(self) -> Quality:
+        return Quality("held-out accuracy", self.accuracy, self.guessed, "the most common class", higher_is_better=True)
 
     @property
     def useful(self) -> bool:
@@ -93,7 +115,7 @@ class LandCover:
         elif not self.useful:
             said += ", which guessing can do too: the image does not show these classes, or the labels are too few"
         lines = (f"  {name}: {share:.1%}" for name, share in self.shares.items())
-        return "\n".join([f"a map of {len(self.names)} classes; {said}", *lines])
+        return self.summary(f"a map of {len(self.names)} classes; {said}", *lines)
 
 
 def freenet(
@@ -122,7 +144,9 @@ def freenet(
     """
     task = Training.of(image, labels, names, size, steps, width, held_out, key)
     start = jnp.zeros((*task.labels.shape, len(task.names)), jnp.float32)
-    return task.land_cover(loop.run(task.scene, start, task.solver, steps=steps).x)
+    run = loop.run(task.scene, start, task.solver, steps=steps)
+    ending = Ending.STEP_LIMIT if run.status.converged else run.status.ending  # it has no test but the last mask
+    return dataclasses.replace(task.land_cover(run.x), status=ended("freenet", ending, run.steps))
 
 
 # ---- the training --------------------------------------------------------------------------------------
@@ -240,6 +264,10 @@ def _pixels(image: Any) -> Float[np.ndarray, "height width bands"]:
 def _components(pixels: Float[np.ndarray, "height width bands"]) -> Float[np.ndarray, "components height width"]:
     """The leading principal components of the standardized bands, each over the root of its standard deviation."""
     rows = pixels.reshape(-1, pixels.shape[-1])
+    median = np.median(rows, axis=0)
+    reach = np.quantile(np.abs(rows - median), 0.99, axis=0)
+    reach = np.where(reach > 0, _OUTLYING * reach, np.inf)  # one faulty pixel must not set the scale of its band
+    rows = np.clip(rows - median, -reach, reach)
     rows = rows - rows.mean(axis=0)
     spread = np.abs(rows).max(axis=0)  # first, so that no square of tiny numbers is 0
     rows = rows[:, spread > 0] / spread[spread > 0]

@@ -20,6 +20,9 @@ from jaxtyping import Array, Float
 from ..core import trees
 from ..core.errors import InputError, RunError, guard
 from ..core.inputs import as_floats
+from ..core.result import Quality, Result
+from ..core.status import Ending, Status
+from ..parts.endings import ended
 
 __all__ = ["ParticlePath", "mean_field_flow", "radial_risk"]
 
@@ -28,16 +31,34 @@ _RAMP = (-2.5, 7.5, 0.5, 1.5)
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class ParticlePath:
-    """The particles and their risk at each of the times."""
+class ParticlePath(Result):
+    """The particles and their risk at each of the times; a `Result` whose `x` are the last particles.
+
+    `baseline`: the risk at the time 0; `evaluations`: of its gradient. A flow that fails raises an error instead.
+    """
 
     times: Float[np.ndarray, " times"]
     particles: Float[np.ndarray, "times n ..."]
     risks: Float[np.ndarray, " times"]
+    baseline: float = np.nan
+    evaluations: int = 0
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def x(self) -> Float[np.ndarray, "n ..."]:
+        return self.particles[-1]
+
+    @property
+    def status(self) -> Status:
+        return ended("mean_field_flow", Ending.CONVERGED, self.evaluations)
+
+    @property
+    def quality(self) -> Quality:
+        return Quality("risk", float(self.risks[-1]), self.baseline, "the start")
 
     def __str__(self) -> str:
         first = f", after {self.risks[0]:.3g} at the time {self.times[0]:g}" if len(self.times) > 1 else ""
-        return f"At the time {self.times[-1]:g} the risk is {self.risks[-1]:.3g}{first}"
+        return self.summary(f"At the time {self.times[-1]:g} the risk is {self.risks[-1]:.3g}{first}")
 
 
 def mean_field_flow(risk: Callable[[Any], Any], particles: Any, times: Any) -> ParticlePath:
@@ -74,7 +95,8 @@ def mean_field_flow(risk: Callable[[Any], Any], particles: Any, times: Any) -> P
     if not found.success or not np.isfinite(found.y).all():
         raise RunError(f"the flow could not be followed to the time {times[-1]:g}: {found.message}")
     path = found.y.T.reshape(-1, *start.shape).astype(particles.dtype)
-    return ParticlePath(times, path, np.asarray([_value(risk, at) for at in path]))
+    risks = np.asarray([_value(risk, at) for at in path])
+    return ParticlePath(times, path, risks, float(_value(risk, particles)), found.nfev)
 
 
 @functools.partial(jax.jit, static_argnums=0)

@@ -52,7 +52,10 @@ import numpy as np
 from jaxtyping import Float
 
 from ..core.errors import InputError, check_choice, check_count, check_flag, check_positive
+from ..core.result import Quality, Result
 from ..core.setup import check_key
+from ..core.status import Ending, Status
+from ..parts.endings import ended
 from .cosine_network import CosineNetwork, distill, drawn_modes, largest_modes, read_out
 from .elliptic_equation import EllipticEquation, barron_norm
 
@@ -63,6 +66,7 @@ _MOST_NODES = 2**24
 _MOST_MODES = 256  # along an axis
 _MOST_STEPS = 5000
 _OTHER_NODES = (3, 7, 12)  # along an axis, more than the descent has
+_SOLVED = 0.05  # the largest relative error of a success
 _ROUNDING = 1e-14
 _NOISE = 1e-5  # changes below it end the descent where they no longer fall: a function may compute in 32 bits
 _WINDOW = 50  # steps in which they must have fallen
@@ -72,8 +76,8 @@ Grid = Float[np.ndarray, "..."]
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class NeuralSolution:
-    """The solution of an equation as a network.
+class NeuralSolution(Result):
+    """The solution of an equation as a network, a `Result` whose `x` is the network; a success up to an error of 5%.
 
     `network`: from rows of coordinates to the solution there; `error`: its L² distance from the exact solution is at
     most this part of the solution's norm; `modes_error`: what remains of it with any number of units, since the sines
@@ -86,10 +90,24 @@ class NeuralSolution:
     coefficients: Grid
     barron_norm: float
     steps: int
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def x(self) -> CosineNetwork:
+        return self.network
+
+    @property
+    def status(self) -> Status:
+        failed = Ending.POOR_FIT if np.isfinite(self.error) else Ending.DIVERGED
+        return ended("neural_pde", Ending.CONVERGED if self.error <= _SOLVED else failed, self.steps)
+
+    @property
+    def quality(self) -> Quality:
+        return Quality("bound of the relative error", self.error, 1.0, "u = 0")
 
     def __str__(self) -> str:
         if not np.isfinite(self.error):
-            return (
+            return self.summary(
                 "not solved: the descent failed, or the reaction falls so steeply that there may be several solutions"
             )
         words = f"{len(self.network.outer)} cosine units; relative error at most {self.error:.1e}"
@@ -97,7 +115,7 @@ class NeuralSolution:
             words += f": take more {'modes' if self.modes_error > self.error / 2 else 'units, or polish them'}"
         elif self.error < 1e-5 and not jax.config.read("jax_enable_x64"):
             words += " in 64 bits: call the network within jax.enable_x64(True)"
-        return f"{words}; Barron norm {self.barron_norm:.3g}"
+        return self.summary(f"{words}; Barron norm {self.barron_norm:.3g}")
 
 
 def neural_pde(

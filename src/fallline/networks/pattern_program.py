@@ -36,11 +36,12 @@ class Program(NamedTuple):
 
 
 class Units(NamedTuple):
-    """`vectors`: the v_j; `signs`: the h_j; `offset`: c."""
+    """`vectors`: the v_j; `signs`: the h_j; `offset`: c; `steps`: of ADMM, that found them."""
 
     vectors: Float[Array, "m d"]
     signs: Float[Array, " m"]
     offset: Any
+    steps: Any = 0
 
 
 def stationary_dual(slope: Array, penalty: Any) -> Array:
@@ -94,7 +95,7 @@ def fit_patterns(
         return GroupL2(penalty)(points[0], 1 / weights[0]), jnp.maximum(points[1], 0)
 
     def between(split: Split) -> Split:
-        (vectors, slack), (dual, push), _, memory = split
+        (vectors, slack), (dual, push), _, memory, _ = split
         image = vectors @ x.T
         offset = -freedom * jnp.sum(memory.theta)
         predicted = start.signs @ jax.nn.relu(image) + offset
@@ -116,8 +117,8 @@ def fit_patterns(
     begin = Split(
         (start.vectors, jnp.maximum(image, 0)), (dual, jnp.zeros_like(image)), (_CONSENSUS * scale, _CONE), memory
     )
-    best = admm(prepare, prox, begin, steps, between).memory.best
-    return best._replace(vectors=best.vectors @ axes.T)
+    end = admm(prepare, prox, begin, steps, between)
+    return end.memory.best._replace(vectors=end.memory.best.vectors @ axes.T, steps=end.taken)
 
 
 @compiled("loss")
@@ -143,6 +144,6 @@ def fit_outputs(
         return (L1(penalty)(points[0], 1 / weights[0]),)
 
     dual = stationary_dual((theta @ features)[:, None], penalty)[:, 0] / weight
-    (outputs,), _, _, theta = admm(prepare, prox, Split((outputs,), (dual,), (weight,), theta), steps)
+    (outputs,), _, _, theta, taken = admm(prepare, prox, Split((outputs,), (dual,), (weight,), theta), steps)
     signs = jnp.where(outputs < 0, -1.0, 1.0)
-    return Units(jnp.abs(outputs)[:, None] * units, signs, -freedom * jnp.sum(theta))
+    return Units(jnp.abs(outputs)[:, None] * units, signs, -freedom * jnp.sum(theta), taken)

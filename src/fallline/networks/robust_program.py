@@ -81,8 +81,8 @@ def fit_robust(
     weights = _CONSENSUS * scale, _PREDICTIONS, 1.0, _PREDICTIONS * scale / len(y)
     dual = stationary_dual((active * theta) @ x, penalty) / weights[0]
     duals = dual, *(jnp.zeros_like(a) for a in copies[1:])
-    (vectors, *_), _, _, theta = admm(prepare, prox, Split(copies, duals, weights, theta), steps)
-    return Units(vectors, start.signs, -freedom * jnp.sum(theta))
+    (vectors, *_), _, _, theta, taken = admm(prepare, prox, Split(copies, duals, weights, theta), steps)
+    return Units(vectors, start.signs, -freedom * jnp.sum(theta), taken)
 
 
 def _shrink(a: Array, threshold: Array) -> Array:

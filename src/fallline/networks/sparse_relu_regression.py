@@ -20,8 +20,9 @@ algorithm: the training is our own.
 Guarantee: none for the training. If it finds the minimum, the mean squared error is φ_n up to logarithms for functions
 that are compositions, where φ_n does not depend on the number of inputs, only on how many each component uses.
 
-Departures: columns are scaled to [0, 1] and targets to variance 1 first, since weights within ±1 limit what the network
-can reach. The returned model has this undone. The depth of `architecture` is for proofs: two hidden layers are taken.
+Departures: columns are scaled to [0, 1], with outliers cut, and targets to variance 1 first, since weights within ±1
+limit what the network can reach. The returned model has this undone.
+The depth of `architecture` is for proofs: two hidden layers are taken.
 A trained network that needs larger weights is scaled down to ±1, and keeps a fixed factor behind its output.
 
 Use it where few inputs matter and there are some thousand examples at most. Try kernel ridge regression too: it is
@@ -48,10 +49,14 @@ from ..core import trees
 from ..core.errors import InputError, check_count
 from ..core.inputs import as_float64
 from ..core.memory import check_allocation
+from ..core.result import Quality, Result
 from ..core.setup import check_key
+from ..core.status import Ending, Status
 from ..parts.dense import DenseNetwork, as_network, dense_network, model_named
+from ..parts.endings import ended, watched
 from ..parts.generators import generator
 from ..parts.layers import dense_layers, has_biases, with_layers
+from ..parts.scaling import column_scales
 from ..parts.selection import largest_of_all
 
 __all__ = ["Architecture", "SparseRegression", "architecture", "composition_rate", "sparse_relu"]
@@ -62,6 +67,8 @@ _SHARES = (1.0, 0.3, 0.1, 0.05)  # of the weights, tried where `nonzeros` is not
 _RATE = 5e-3
 _LEVELS = 100  # numbers of the run's precision that must lie within the range of a column
 _ROWS = 512  # examples in a step
+_CHUNK = 100  # steps between two looks at progress and Ctrl-C
+_OUTLYING = 20.0  # robust standard deviations from the center, beyond which a value does not widen its column's range
 _EVERY = 10  # steps between two choices of the weights that are kept
 
 
@@ -113,8 +120,8 @@ def _positive(name: str, values: Any) -> list[float]:
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class SparseRegression:
-    """A fitted sparse network.
+class SparseRegression(Result):
+    """A fitted sparse network, a `Result` whose `x` is the model; a success if its held-out error is below the mean's.
 
     `model`: in the units of the data; `nonzeros`: how many of the `weights`, biases among them, the training has left
     (the change of units makes some biases of the first layer nonzero again); `bound`: F, the largest |y|;
@@ -130,6 +137,20 @@ class SparseRegression:
     error: float
     tried: tuple[tuple[int, float], ...]
     network: DenseNetwork = dataclasses.field(repr=False)
+    status: Status = dataclasses.field(default_factory=lambda: ended("sparse_relu", Ending.STEP_LIMIT, 0))
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def x(self) -> Any:
+        return self.model
+
+    @property
+    def success(self) -> bool:
+        return self.quality.beats_baseline
+
+    @property
+    def quality(self) -> Quality:
+        return Quality("held-out squared error over the variance", self.error, 1.0, "the mean")
 
     def predict(self, X: Any) -> Float[np.ndarray, " n"]:
         """The model's predictions for the rows of X, cut to ±F."""
@@ -141,7 +162,7 @@ class SparseRegression:
     def __str__(self) -> str:
         words = f"{self.nonzeros:,} of {self.weights:,} weights; on held-out examples"
         words += f" an error of {self.error:.1%} of the variance"
-        return words + (": no better than the mean" if self.error >= 1 else "")
+        return self.summary(words + (": no better than the mean" if self.error >= 1 else ""))
 
 
 @model_named("start")
@@ -190,10 +211,12 @@ def sparse_relu(
     check_allocation("start", f"a network of {total:,} weights", needed, "take a narrower one")
     check_allocation("starts", starts, needed * starts, "take fewer")
 
-    low, span, mean = rows.min(0), np.ptp(rows, axis=0), values.mean()
+    scales = column_scales(rows)
+    usual = np.where(np.abs(scales.standardize(rows)) <= _OUTLYING, rows, scales.center)
+    low, span, mean = usual.min(0), np.ptp(usual, axis=0), values.mean()
     shrink = 1 / np.where(span > 0, span, np.inf)  # a constant column gets no weights
     deviation = values.std() if np.ptp(values) else 0.0
-    inputs, targets = (rows - low) * shrink, (values - mean) / (deviation or np.inf)
+    inputs, targets = np.clip((rows - low) * shrink, 0, 1), (values - mean) / (deviation or np.inf)
     keys = jax.random.split(check_key(key, "sparse_relu"), starts + 1)
     networks, factors = [_in_units(_random(k, sizes), span > 0, 0 * low, 1, 0) for k in keys[1:]], np.ones(starts)
     if given is not None and deviation:
@@ -205,7 +228,7 @@ def sparse_relu(
     held, used = np.split(order, [len(rows) // 5])
     many = jax.tree.map(lambda *a: jnp.stack(a), *(network for _ in counts for network in networks))
     kept, factors = np.repeat(counts, starts), np.tile(factors, len(counts))
-    trained = _train(many, *map(jnp.asarray, (kept, factors, inputs[used], targets[used])), keys[0], jnp.asarray(steps))
+    trained, status = _trained(many, [*map(jnp.asarray, (kept, factors, inputs[used], targets[used])), keys[0]], steps)
     # Held-out targets that are all equal have no variance: then the error of the mean of all is the measure.
     variance = np.var(values[held]) if np.ptp(values[held]) else (values[held[0]] - mean) ** 2 or deviation**2
     bound = float(np.max(np.abs(values)))
@@ -219,7 +242,7 @@ def sparse_relu(
     error, _, left, network = min(found, key=lambda one: one[0])
     tried = tuple((count, min(e for e, c, *_ in found if c == count)) for count in counts)
     model = network if start is None or isinstance(start, list | tuple) else with_layers(start, rows[0], network)
-    return SparseRegression(model, left, total, bound, error, tried, network)
+    return SparseRegression(model, left, total, bound, error, tried, network, status)
 
 
 def _check_resolved(name: str, columns: np.ndarray) -> None:
@@ -234,13 +257,23 @@ def _check_resolved(name: str, columns: np.ndarray) -> None:
         raise InputError(name, got, f"numbers that {limits.bits} bits tell apart: subtract their mean and scale them")
 
 
+def _trained(many: Any, data: list[Array], steps: int) -> tuple[DenseNetwork, Status]:
+    """The networks after all steps, or after Ctrl-C."""
+    carry = many, jax.vmap(optax.scale_by_adam().init)(many)
+    with watched("sparse_relu", steps) as report:
+        for first in range(0, steps, _CHUNK):
+            last = min(first + _CHUNK, steps)
+            carry = jax.block_until_ready(_train(carry, *data, np.array([first, last, steps], np.int32)))
+            if report(last, "") and last < steps:
+                return carry[0], ended("sparse_relu", Ending.INTERRUPTED, last)
+    return carry[0], ended("sparse_relu", Ending.STEP_LIMIT, steps)
+
+
 @jax.jit
-def _train(
-    many: Any, kept: Array, factors: Array, inputs: Array, targets: Array, key: Array, steps: Array
-) -> DenseNetwork:
-    """All trainings at once: Adam, clipping to [−1, 1], and every few steps the choice of the largest weights."""
-    update = optax.scale_by_adam()
-    total = trees.flat_size(jax.tree.map(lambda a: a[0], many))
+def _train(carry: Any, kept: Array, factors: Array, inputs: Array, targets: Array, key: Array, span: Array) -> Any:
+    """Some steps of all trainings: Adam, clipping to [−1, 1], and every few steps the choice of the largest weights."""
+    update, (first, last, steps) = optax.scale_by_adam(), span
+    total = trees.flat_size(jax.tree.map(lambda a: a[0], carry[0]))
 
     def loss(network: DenseNetwork, factor: Array, rows: Array) -> Array:
         return jnp.mean((factor * network(inputs[rows])[:, 0] - targets[rows]) ** 2)
@@ -261,7 +294,7 @@ def _train(
         chosen = functools.partial(jax.vmap(sparse, (0, 0, None)), moved, kept, t + 1)
         return jax.lax.cond((t % _EVERY == 0) | (t == steps - 1), chosen, lambda: moved), state
 
-    return jax.lax.fori_loop(0, steps, step, (many, jax.vmap(update.init)(many)))[0]
+    return jax.lax.fori_loop(first, last, step, carry)
 
 
 # ---- networks in other units -----------------------------------------------------------------------

@@ -44,6 +44,12 @@ class TwoLayers:
     def __call__(self, columns: Float[np.ndarray, "n d"]) -> Float[np.ndarray, " n"]:
         return np.maximum(columns @ self.units.T, 0) @ self.outputs + self.offset
 
+    def of_rows(self, center: Any, scale: Any) -> TwoLayers:
+        """The network x ↦ f((x − center) / scale); one without biases needs a center of 0."""
+        weights = (self.units[:, :-1] if self.biased[0] else self.units) / scale
+        units = np.column_stack([weights, self.units[:, -1] - weights @ center]) if self.biased[0] else weights
+        return dataclasses.replace(self, units=units)
+
     def layers(self, dtype: Any) -> DenseNetwork:
         """The same as a list of layers."""
         weights, bias = (self.units[:, :-1], self.units[:, -1]) if self.biased[0] else (self.units, None)
@@ -67,14 +73,16 @@ def as_examples(x: Any, y: Any, loss: str) -> tuple[np.ndarray, np.ndarray]:
     **Raises:** `InputError` for arrays that do not fit together, and for targets that the loss does not take.
     """
     check_choice("loss", loss, LOSSES)
-    x = np.asarray(inputs.as_floats("x", x, "real numbers, one example in each row"), np.float64)
+    x = inputs.as_float64("x", x, "real numbers, one example in each row")
     if x.ndim < 2:
         raise InputError("x", trees.describe(x), "an array with one example in each row")
-    y = np.asarray(inputs.as_floats("y", y, "a real number for each example"), np.float64)
+    y = inputs.as_float64("y", y, "a real number for each example")
     if y.size != len(x) or len(y) != len(x):
         raise InputError("y", trees.describe(y), f"{len(x)} numbers, one for each example")
+    if loss != "squares" and np.all((y == 0) | (y == 1)):
+        y = 2 * y - 1
     if loss != "squares" and not np.all(np.abs(y) == 1):
-        raise InputError("y", f"values from {y.min():g} to {y.max():g}", f"1 and -1 for the loss {loss!r}")
+        raise InputError("y", f"values from {y.min():g} to {y.max():g}", f"1 and -1 for the loss {loss!r}, or 1 and 0")
     return x, y.ravel()
 
 
