@@ -3,7 +3,7 @@
 The best fixed point u minimizes Σ_t f_t over the learner's set. It is found by accelerated projected gradients, which
 begin again without momentum where that points uphill (B. O'Donoghue and E. Candès, *Adaptive Restart for Accelerated
 Gradient Schemes*, 2015). How far u may still be from the minimum is known for convex losses: by no more than
-max_{s ∈ X} ⟨∇F(u), u − s⟩.
+max_{s ∈ X} ⟨∇F(u), u − s⟩. Where columns in different units keep that large, Newton's steps come first.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+import equinox as eqx
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -23,6 +24,9 @@ from ..core import inputs, trees
 from ..core.binding import bind
 from ..core.compiling import QuickProgram
 from ..core.problem import FiniteSum
+from ..core.result import Quality, Result
+from ..core.status import Ending, Status
+from ..parts.endings import ended
 from ..parts.mirror import Euclidean
 from .learner import Learner, Set, as_set
 from .optimistic_omd import optimistic_omd
@@ -30,12 +34,18 @@ from .optimistic_omd import optimistic_omd
 __all__ = ["Played", "play_stream"]
 
 _FEW = 5000  # rounds that take less time than compiling them to fast code
-_SEARCH, _CLOSE = 2000, 1e-3  # steps for the best fixed point; its gap to the minimum, in units of the regret
+_SEARCH, _CLOSE = 2000, 1e-3  # steps for the best fixed point; its gap, in units of the regret and of its loss
+_EXACT = 0.01  # the same gap, up to which the point is called exact
+_NEWTON, _SMALL = 10, 500  # Newton's steps, and the most coordinates for them
+_LEARNED = 0.25  # the share of the first point's excess loss that a success may have left in the later half
 
 
 @dataclasses.dataclass(frozen=True)
-class Played:
-    """A stream that was played. `print` it for the result in words.
+class Played(Result):
+    """A stream that was played, a `Result` whose `x` is the last point. `print` it for the result in words.
+
+    It is a success if, in the later half of the stream, the learner gains most of what the best fixed point gains on
+    the first one, or loses at most a tenth more than the best.
 
     - `points`: x_t, with a leading axis of rounds; `losses`: f_t(x_t).
     - `best`: the best fixed point in hindsight; `best_losses`: f_t there.
@@ -44,6 +54,7 @@ class Played:
       `regret_at_most` against any fixed point; infinite where a loss is not finite.
     - `skipped`: the number of rounds whose loss or gradient was not finite, from which nothing was learned.
     - `state`: after the last round, to go on with: `learner.play(state)` is the next point.
+    - `is_exact`: whether `best` is known to have the least loss, to 1% of that and of the regret.
     """
 
     points: PyTree
@@ -55,6 +66,39 @@ class Played:
     regret_at_most: float
     skipped: int
     state: Any
+    is_exact: bool = True
+
+    @property
+    def x(self) -> PyTree:
+        return jax.tree.map(lambda a: a[-1], self.points)
+
+    @property
+    def status(self) -> Status:
+        return ended("play_stream", Ending.STEP_LIMIT, len(self.losses))
+
+    @property
+    def success(self) -> bool:
+        own, best, first = self._means(len(self.losses) // 2)
+        return own - best <= max(_LEARNED * (first - best), 0.1 * abs(best))
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        doubts = {
+            "the best fixed point is not exact: another may have lower losses": not self.is_exact,
+            "much is left to learn; center and scale the data, or take a smaller set": not self.success,
+        }
+        return tuple(words for words, applies in doubts.items() if applies)
+
+    @property
+    def quality(self) -> Quality:
+        own, _, first = self._means()
+        return Quality("mean loss", own, first, "the first point")
+
+    def _means(self, first: int = 0) -> list[float]:
+        """Of the learner's losses, the best point's and the first point's, from a round on, where all are finite."""
+        losses = np.array(self._all_losses)[:, first:]
+        kept = np.all(np.isfinite(losses), axis=0)
+        return [float(np.mean(a[kept])) if kept.any() else math.nan for a in losses]
 
     @property
     def _all_losses(self) -> tuple[Any, Any, Any]:
@@ -63,7 +107,7 @@ class Played:
     def __str__(self) -> str:
         rounds = len(self.losses)
         kept = np.all(np.isfinite(self._all_losses), axis=0)
-        means = [float(np.mean(a[kept])) if kept.any() else math.nan for a in self._all_losses]
+        means = self._means()
         lines = [
             f"{rounds} rounds: mean loss {means[0]:.4g}",
             f"  the best fixed point, known only afterwards: {means[1]:.4g}",
@@ -79,7 +123,7 @@ class Played:
         if self.skipped or not kept.all():
             lost = max(self.skipped, int(np.sum(~kept)))
             lines.append(f"  {lost} rounds are left out: a loss or a gradient is not finite.")
-        return "\n".join(lines)
+        return self.summary(*lines)
 
 
 def play_stream(loss: Callable[..., Any], x0: PyTree, data: PyTree, learner: Learner | Set | float) -> Played:
@@ -100,12 +144,18 @@ def play_stream(loss: Callable[..., Any], x0: PyTree, data: PyTree, learner: Lea
     rounds = FiniteSum(loss, data)
     problem = bind(rounds, x, rebuild, needs=frozenset({"per_example"}))
     state, points, losses = (_play_few if rounds.size <= _FEW else _play_many)(problem, learner, x)
-    best, gap, there, start = _in_hindsight(problem, learner.within, points, losses)
-    losses, there, start = (np.asarray(a, np.float64) for a in (losses, there, start))
+    first = jax.tree.map(lambda a: np.asarray(a)[0], points)
+    middle = jax.tree.map(lambda a: np.mean(np.asarray(a), axis=0, dtype=np.float64).astype(a.dtype), points)
+    found, is_stationary = _in_hindsight(problem, learner.within, middle, first, losses), False
+    if not found.is_close and trees.flat_size(x) <= _SMALL:
+        nearer, is_stationary = _by_newton(problem, learner.within, found.best)
+        found = _in_hindsight(problem, learner.within, nearer, first, losses)
+    losses, there, start = (np.asarray(a, np.float64) for a in (losses, found.losses, found.first_losses))
     counted = np.isfinite(losses) & np.isfinite(there)
-    regret = float(np.sum((losses - there)[counted]))
-    at_most = regret + float(gap) if counted.all() else math.inf
-    return Played(points, losses, best, there, start, regret, at_most, int(state.rounds.skipped), state)
+    regret, gap = float(np.sum((losses - there)[counted])), float(found.gap)
+    at_most = regret + gap if counted.all() else math.inf
+    is_exact = is_stationary or gap <= _EXACT * min(abs(regret), abs(float(np.sum(there[counted]))))
+    return Played(points, losses, found.best, there, start, regret, at_most, int(state.rounds.skipped), state, is_exact)
 
 
 def _play(problem: Any, learner: Learner, x: PyTree) -> tuple[Any, PyTree, Float[Array, " rounds"]]:
@@ -125,13 +175,55 @@ def _play(problem: Any, learner: Learner, x: PyTree) -> tuple[Any, PyTree, Float
 _play_few, _play_many = QuickProgram(_play, static=()), jax.jit(_play)
 
 
+class _Hindsight(NamedTuple):
+    """The best fixed point; the most by which the sum of its losses is above the least, and whether that is little."""
+
+    best: PyTree
+    gap: Array
+    is_close: Array
+    losses: Array
+    first_losses: Array
+
+
 @functools.partial(QuickProgram, static=())
-def _in_hindsight(problem: Any, within: Set, points: PyTree, losses: Float[Array, " rounds"]) -> tuple[Any, ...]:
-    """The best fixed point, the most by which the sum of its losses may be above the least, these, and the first's."""
-    first, middle = jax.tree.map(lambda a: a[0], points), jax.tree.map(lambda a: jnp.mean(a, 0), points)
-    found = _best_fixed_point(problem, within, middle, jnp.mean(losses))
+def _in_hindsight(problem: Any, within: Set, x: PyTree, first: PyTree, losses: Float[Array, " rounds"]) -> _Hindsight:
+    """The search from `x`, for a learner with this first point and these losses."""
+    found = _best_fixed_point(problem, within, x, jnp.mean(losses))
     gap = len(losses) * jnp.maximum(found.gap, 0)
-    return found.x, gap, problem.losses(found.x, problem.data), problem.losses(first, problem.data)
+    return _Hindsight(found.x, gap, found.is_close, *(problem.losses(at, problem.data) for at in (found.x, first)))
+
+
+def _by_newton(problem: Any, within: Set, x: PyTree) -> tuple[PyTree, bool]:
+    """Projected Newton steps while they lower the loss, and whether the last one was within the rounding of x."""
+    flat = np.asarray(trees.flatten(x))
+    x, value, slope, hessian = _second_order(problem, within, x, flat)
+    for _ in range(_NEWTON):
+        flat, slope, hessian = (np.asarray(a, np.float64) for a in (trees.flatten(x), slope, hessian))
+        if not (np.isfinite(slope).all() and np.isfinite(hessian).all() and np.all(np.diag(hessian) > 0)):
+            break
+        units, eps = np.sqrt(np.diag(hessian)), float(jnp.finfo(value.dtype).eps)
+        step = np.linalg.lstsq(hessian / np.outer(units, units), -slope / units, rcond=1e-15)[0]
+        is_solved = np.linalg.norm(hessian @ (step / units) / units + slope / units) <= 0.1 * np.linalg.norm(
+            slope / units
+        )
+        if is_solved and np.linalg.norm(step) <= 1e3 * eps * np.linalg.norm(units * flat):
+            return x, True
+        there = _second_order(problem, within, x, (flat + step / units).astype(value.dtype))
+        if not there[1] < value:
+            return x, bool(is_solved and -slope @ (step / units) <= _CLOSE * abs(value))
+        x, value, slope, hessian = there
+    return x, False
+
+
+@eqx.filter_jit
+def _second_order(problem: Any, within: Set, like: PyTree, flat: Any) -> tuple[PyTree, Array, Array, Array]:
+    """The nearest point of the set, with the mean loss, its gradient and its Hessian."""
+    x = trees.cast_like(within(trees.unflatten(flat, like), 1.0), like)
+
+    def loss(flat: Array) -> Array:
+        return problem.value(trees.unflatten(flat, like))
+
+    return x, *jax.value_and_grad(loss)(trees.flatten(x)), jax.hessian(loss)(trees.flatten(x))
 
 
 class _Search(NamedTuple):
@@ -147,7 +239,7 @@ class _Search(NamedTuple):
 
 
 def _best_fixed_point(problem: Any, within: Set, x: PyTree, mean: Float[Array, ""]) -> _Search:
-    """The least mean loss over the set, so exactly that the regret is known: the mean loss of the player is given."""
+    """The least mean loss over the set, so exactly that it and the regret are known; `mean` is the player's."""
     slope = jax.value_and_grad(problem.value)
 
     def gap(x: PyTree, gradient: PyTree) -> Array:
@@ -167,7 +259,7 @@ def _best_fixed_point(problem: Any, within: Set, x: PyTree, mean: Float[Array, "
         share = jnp.where(uphill, 0, (search.momentum - 1) / momentum)
         ahead = jax.tree.map(lambda a, b: (a + share * (a - b)).astype(a.dtype), new, search.x)
         left = gap(new, gradient)
-        is_close = left <= _CLOSE * jnp.abs(mean - value)
+        is_close = left <= _CLOSE * jnp.minimum(jnp.abs(mean - value), jnp.abs(value))
         taken = _Search(new, ahead, momentum, 0.9 * search.curvature, left, is_close, search.steps + 1)
         again = search._replace(curvature=2 * search.curvature, steps=search.steps + 1)
         return jax.tree.map(lambda a, b: jnp.where(fits, a, b), taken, again)

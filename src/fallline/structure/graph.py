@@ -8,6 +8,9 @@ from typing import Any, NamedTuple
 import numpy as np
 from jaxtyping import Float
 
+from ..core.result import Quality, Result
+from ..core.status import Ending, Status
+from ..parts.endings import ended
 from .order import Order
 
 __all__ = ["Graph", "OrderFit"]
@@ -24,8 +27,10 @@ class OrderFit(NamedTuple):
 
 
 @dataclasses.dataclass(frozen=True)
-class Graph:
-    """What `notears_topo` found.
+class Graph(Result):
+    """What `notears_topo` found, a `Result` whose `x` are the weights.
+
+    It is a success if the search ended by itself, and the units of the columns do not decide the graph.
 
     **Fields:**
     - `weights`: W, of shape (d, d). `weights[i, j]` is the edge from i to j, 0 where there is none.
@@ -38,6 +43,7 @@ class Graph:
     - `by_variance`: the same for the variables sorted by their variances.
     - `losses`: after the moves to best places, and after each step.
     - `kkt`: how far `fit` is from the KKT conditions; see `kkt_residual`. The unit is the least variance of a column.
+    - `baseline`: the loss without edges; `ending`: of the search.
     """
 
     weights: Float[np.ndarray, "d d"]
@@ -48,6 +54,25 @@ class Graph:
     by_variance: OrderFit
     losses: Float[np.ndarray, " steps"]
     kkt: float
+    baseline: float = np.nan
+    ending: Ending = Ending.CONVERGED
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def x(self) -> Float[np.ndarray, "d d"]:
+        return self.weights
+
+    @property
+    def status(self) -> Status:
+        return ended("notears_topo", self.ending, len(self.losses) - 1)
+
+    @property
+    def success(self) -> bool:
+        return self.ending is Ending.CONVERGED and not self.warnings
+
+    @property
+    def quality(self) -> Quality:
+        return Quality("loss", self.fit.loss, self.baseline, "no edges")
 
     @property
     def edges(self) -> list[tuple[Any, Any, float]]:
@@ -66,4 +91,4 @@ class Graph:
         if self.unevenness is not None:
             lines.append(f"errors differ by a factor {self.unevenness:.3g}; the best graph is the true one only near 1")
         lines += [f"  {a} → {b}  {weight:.3g}" for a, b, weight in edges[:_SHOWN]]
-        return "\n".join([*lines, "  …"] if len(edges) > _SHOWN else lines)
+        return self.summary(*lines, *["  …"] * (len(edges) > _SHOWN))

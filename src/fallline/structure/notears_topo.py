@@ -39,7 +39,7 @@ from it. An edge says that a variable helps to predict another, no more.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import jax
@@ -47,6 +47,8 @@ import numpy as np
 
 from ..core.errors import InputError, check_choice, check_count, check_nonnegative, check_positive, warn
 from ..core.setup import check_key
+from ..core.status import Ending
+from ..parts.endings import watched
 from .cycles import KINDS, as_weights, forward_order, gradient_of, kkt_residual, open_edges, repair
 from .graph import Graph, OrderFit
 from .order import Move, Order, OrderLoss, as_order
@@ -55,7 +57,10 @@ from .table import Table, as_table
 
 __all__ = ["notears_topo"]
 
+Report = Callable[[int, str], bool]
+
 SCORES = ("linear", "lasso", "logistic", "networks")
+_UNEVEN = 5.0  # from this ratio of two variables' errors on, their units decide the edges between them
 _EQUAL = 1e-4  # relative difference of the largest and least standard deviation up to which data count as standardized
 
 
@@ -110,18 +115,21 @@ def notears_topo(
     check_count("searches", searches, 0)
     draw = np.random.default_rng(np.asarray(jax.random.key_data(check_key(key, "notears_topo"))).tolist())
 
+    warnings = []
     if score != "logistic" and d > 1 and np.max(table.deviations) < table.unit * (1 + _EQUAL):
-        warn(
+        warnings.append(
             "all columns have the same variance, as in standardized data: then the best score is not that of the true "
             "graph. Pass the columns as they were measured, if they have common units"
         )
     scored = _score(table, score, float(penalty))
     sorted_ = np.argsort(table.deviations, kind="stable")
-    if start is None:
-        order = min(_best_places(scored, draw.permutation(d), draw), sorted_, key=scored.loss)
-    else:
-        order = _start(start, d)
-    order, losses = _search(scored, order, moves, acyclicity, (int(small), int(large)), int(searches))
+    with watched("notears_topo", d) as report:
+        if start is None:
+            order = min(_best_places(scored, draw.permutation(d), draw, report), sorted_, key=scored.loss)
+        else:
+            order = _start(start, d)
+        order, losses = _search(scored, order, moves, acyclicity, (int(small), int(large)), int(searches), report)
+        ending = Ending.INTERRUPTED if report(d, "") else Ending.CONVERGED
 
     scale = 1.0 if score == "logistic" else table.unit**2
     fit, by_variance = (OrderFit(o, scored.loss(o) * scale, scored.weights(o)) for o in (order, sorted_))
@@ -132,7 +140,24 @@ def notears_topo(
     by_chance = None
     if score in ("linear", "lasso") and n > d:
         by_chance = OrderLoss(table.covariance).by_chance(order, n, threshold)
-    return Graph(weights, table.names, unevenness, by_chance, fit, by_variance, np.array(losses) * scale, kkt)
+    if unevenness is not None and unevenness > _UNEVEN and n > d:
+        most, least = (table.names[int(k)] for k in (np.argmax(errors), np.argmin(errors)))
+        warnings.append(
+            f"X: the errors of column {most!r} are {unevenness:.3g} times those of column {least!r}, so that units or "
+            "outliers decide the edges; give the columns in units in which their errors are alike"
+        )
+    for message in warnings:
+        warn(message)
+    figures = np.array(losses) * scale, kkt, _empty_loss(table, score) * scale
+    return Graph(weights, table.names, unevenness, by_chance, fit, by_variance, *figures, ending, tuple(warnings))
+
+
+def _empty_loss(table: Table, score: str) -> float:
+    """The score of the graph without edges."""
+    if score != "logistic":
+        return float(np.trace(table.covariance)) / 2
+    shares = np.mean(table.values > 0, axis=0)
+    return -float(shares @ np.log(shares) + (1 - shares) @ np.log1p(-shares))
 
 
 def _score(table: Table, score: str, penalty: float) -> OrderLoss | Fits:
@@ -156,12 +181,14 @@ def _start(start: Any, d: int) -> Order:
     return repair(weights).order
 
 
-def _best_places(score: OrderLoss | Fits, order: Order, draw: np.random.Generator) -> Order:
+def _best_places(score: OrderLoss | Fits, order: Order, draw: np.random.Generator, report: Report) -> Order:
     """Each variable in turn moves to its best place, until none moves."""
     moved = True
     while moved:
         moved = False
-        for variable in draw.permutation(len(order)):
+        for done, variable in enumerate(draw.permutation(len(order))):
+            if report(done, "moves to best places"):
+                return order
             losses = score.places(order, variable)
             now, best = np.flatnonzero(order == variable)[0], np.argmin(losses)
             if losses[best] < losses[now] * (1 - score.rounding):
@@ -179,12 +206,12 @@ _MOVES = {
 
 
 def _search(
-    score: OrderLoss | Fits, order: Order, moves: str, kind: str, sizes: tuple[int, int], searches: int
+    score: OrderLoss | Fits, order: Order, moves: str, kind: str, sizes: tuple[int, int], searches: int, report: Report
 ) -> tuple[Order, list[float]]:
     """TOPO, with the loss at the start and after each step."""
     small, large = sizes
     losses = [score.loss(order)]
-    while True:
+    while not report(len(order), f"step {len(losses)}, loss {losses[-1]:.6g}"):
         weights = np.abs(score.weights(order))[np.ix_(order, order)]
         p, q = np.triu_indices(len(order), 1)
         nearest = np.argsort(gradient_of(weights, kind)[q, p], kind="stable")[:large]
@@ -196,9 +223,10 @@ def _search(
         if found is None:
             found = _steepest_edge(score, order, losses[-1])
         if found is None:
-            return order, losses
+            break
         order = found
         losses.append(score.loss(order))
+    return order, losses
 
 
 def _steepest_edge(score: OrderLoss | Fits, order: Order, loss: float) -> Order | None:

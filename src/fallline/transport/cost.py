@@ -23,6 +23,9 @@ from .blocks import ONE_BLOCK, by_blocks, dot, row_sums, top
 
 __all__ = ["Cost", "Distances", "Matrix", "PointCosts", "SquaredDistances", "costs"]
 
+_CENTRAL = 15  # points whose median is the center of a cloud
+_FEW = 8  # coordinates, up to which differences are as fast as a product of matrices
+
 
 class Cost(eqx.Module):
     """The costs C_ij between n and m things, times a number: `shape` is (n, m), and `T` is transposed."""
@@ -153,15 +156,22 @@ class Distances(Cost):
 
 
 class SquaredDistances(Distances):
-    """‖x_i − y_j‖², by matrix products."""
+    """‖x_i − y_j‖², with each coordinate divided by its entry of `units` if these are given."""
+
+    units: Float[Array, " d"] | None = None
 
     @property
     def T(self) -> Cost:
-        return SquaredDistances(self.scale, self.y, self.x)
+        return SquaredDistances(self.scale, self.y, self.x, self.units)
 
     def scores(self, v: Float[Array, " m"], start: Any, size: int) -> Float[Array, "size m"]:
-        center = jnp.mean(self.y, axis=0)  # distances from there are small, and so are rounding errors
+        # Distances from there are small, and so are rounding errors. A median is not moved by a far point.
+        center = jnp.median(jax.lax.stop_gradient(self.y[:: -(-len(self.y) // _CENTRAL)]), axis=0)
         x, y = jax.lax.dynamic_slice_in_dim(self.x, start, size) - center, self.y - center
+        if self.units is not None:
+            x, y = x / self.units, y / self.units
+        if self.fits and x.shape[1] <= _FEW:  # differences are exact for two far points that are close to each other
+            return v - self.scale * sum((x[:, k, None] - y[:, k]) ** 2 for k in range(x.shape[1]))
         # One product with one more coordinate adds what depends on the column.
         left = jnp.concatenate([2 * self.scale * x, jnp.ones_like(x[:, :1])], axis=1)
         right = jnp.concatenate([y, (v - self.scale * jnp.sum(y**2, axis=1))[:, None]], axis=1)

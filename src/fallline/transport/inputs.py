@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from typing import Any
 
 import jax.numpy as jnp
@@ -9,12 +10,14 @@ import numpy as np
 from jaxtyping import Array, Float, Int
 
 from ..core import trees
-from ..core.errors import InputError, is_traced
+from ..core.errors import InputError, check_flag, is_traced
 from ..core.inputs import as_floats
-from .cost import Cost, costs
+from ..parts.scaling import column_scales, warn_if_unscaled
+from .cost import Cost, SquaredDistances, costs
 
-__all__ = ["costs_of", "count", "real", "weights"]
+__all__ = ["costs_of", "count", "in_units", "real", "weights"]
 
+_EMPTY = 1e-20  # of the mean weight; its root is still a number of 32 bits
 _APART = 1e-5  # by so much of the total, sums of 32 bits may differ
 
 
@@ -34,10 +37,26 @@ def costs_of(x: Any, y: Any, cost: Any) -> Cost:
     return costs(x, y, cost)
 
 
+def in_units(cost: Cost, x: Any, standardize: bool) -> tuple[Cost, tuple[str, ...]]:
+    """Squared distances of standardized coordinates, or the costs as they are and a warning of uneven columns of `x`.
+
+    **Raises:** `InputError` where there are no known points to standardize.
+    """
+    check_flag("standardize", standardize)
+    if not isinstance(cost, SquaredDistances) or is_traced((cost.x, cost.y)):
+        if standardize:
+            raise InputError("standardize", True, "False with a `cost`, and inside jit")
+        return cost, ()
+    if not standardize:
+        return cost, warn_if_unscaled("x", x)
+    both = np.concatenate([points - np.median(points, axis=0) for points in map(np.asarray, (cost.x, cost.y))])
+    return dataclasses.replace(cost, units=jnp.asarray(column_scales(both).scale, cost.scale.dtype)), ()
+
+
 def weights(cost: Cost, a: Any, b: Any, *, balanced: bool = True) -> tuple[Float[Array, " n"], Float[Array, " m"]]:
     """The sums of rows and columns. By default they are all equal, with the total of the others, or 1.
 
-    **Raises:** `InputError` for other shapes, sums that are not above 0, and, if `balanced`, totals that differ.
+    **Raises:** `InputError` for other shapes, sums below 0 or all 0, and, if `balanced`, totals that differ.
     """
     first, second = (_weights(*given, cost.scale.dtype) for given in zip("ab", (a, b), cost.shape, strict=True))
     totals = [1.0 if w is None else jnp.sum(w) for w in (first, second)]
@@ -57,13 +76,15 @@ def weights(cost: Cost, a: Any, b: Any, *, balanced: bool = True) -> tuple[Float
 def _weights(argument: str, given: Any, size: int, dtype: Any) -> Array | None:
     if given is None:
         return None
-    expected = f"numbers above 0 of shape ({size},)"
+    expected = f"numbers of at least 0, not all 0, of shape ({size},)"
     given = as_floats(argument, given, expected, ndim=1)
     if given.shape != (size,):
         raise InputError(argument, trees.describe(given), expected)
-    if not is_traced(given) and np.min(given) <= 0:
-        raise InputError(argument, f"an entry {np.min(given):g}", f"{expected}: leave out the points without weight")
-    return jnp.asarray(given, dtype)
+    if not is_traced(given) and (np.min(given) < 0 or not np.any(given)):
+        raise InputError(argument, f"an entry {np.min(given):g}", expected)
+    given = jnp.asarray(given, dtype)
+    # An empty bin gets a weight far below the rounding error of the others, so that its potential is finite.
+    return given + jnp.where(given == 0, max(float(jnp.finfo(dtype).eps) ** 2, _EMPTY) * jnp.mean(given), 0)
 
 
 def real(value: Any, like: Any) -> Float[Array, ""]:

@@ -58,6 +58,7 @@ from ..core.optimizer import optimizer
 from ..core.setup import check_key
 from ..core.status import Ending
 from ..parts.nets import Perceptron
+from ..parts.scaling import column_scales, warn_if_unscaled
 from .cost import costs
 from .map_fitting import FITS, MapFitting, entropic_gap, falling_adam
 from .monge_map import Frame, MongeMap, Pair, between, check_points, power_of
@@ -66,6 +67,7 @@ __all__ = ["gap", "monge_gap"]
 
 _HELD = 100  # with so many points, a fifth is left out of the training, but at most
 _JUDGED = 1000
+_FITTED, _CHANCE = 0.03, 3.0  # the misfit of a success is at most the first, plus the second over the number of points
 
 
 def gap(x: Any, moved: Any, *, cost: Any = 2, epsilon: float = 0.01, exact: bool = False) -> Float[Array, ""]:
@@ -127,6 +129,7 @@ def monge_gap(
     learning_rate: float = 1e-3,
     steps: int = 1000,
     key: Array | int = 0,
+    standardize: bool = False,
 ) -> MongeMap:
     """Learn a map that moves points like `x` onto points like `y` at the least cost (Uscidda and Cuturi 2023).
 
@@ -140,12 +143,14 @@ def monge_gap(
     - `epsilon`: ε of the gap, as a share of the mean cost.
     - `width`, `hidden`: of the network's layers, and their number.
     - `batch_size`, `learning_rate`, `steps`: of Adam; `key`: for all that is random.
+    - `standardize`: for a power of the distance, whether it counts each coordinate in its standard deviation. The map
+      takes and gives points in their units. Without it there is a warning where one coordinate hides another.
 
-    **Returns:** a `MongeMap`, to be called with any points. Check its `misfit` and `excess`.
+    **Returns:** a `MongeMap`, to be called with any points. Check its `success` and `excess`.
 
     **Raises:** `InputError` for points and numbers that cannot be used.
     """
-    function = between(cost)
+    function, table = between(cost), x
     x = check_points("x", x, cost)
     y = check_points("y", y, cost, x.shape[1])
     if is_traced((x, y)):
@@ -167,6 +172,13 @@ def monge_gap(
     if callable(cost):
         costs(x[:1], y[:1], cost)  # refuses what is no cost
 
+    check_flag("standardize", standardize)
+    units, warnings = 1.0, warn_if_unscaled("x", table) if power and not standardize else ()
+    if standardize:
+        if not power:
+            raise InputError("standardize", True, "False, unless `cost` is a number")
+        units = column_scales(np.concatenate([a - np.median(a, axis=0) for a in (x, y)])).scale.astype(x.dtype)
+        x, y = x / units, y / units
     rng = np.random.default_rng(np.asarray(jax.random.key_data(check_key(key, "the training"))))
     (x, held), (y, judges) = (_split(rng.permutation(np.asarray(points))) for points in (x, y))
     frame = _frame(x, y, power, form, isinstance(cost, str))
@@ -187,7 +199,11 @@ def monge_gap(
     fresh = jnp.asarray(held)
     moved = frame.moved(network, fresh)
     direct, saved = _exact(fresh, moved, function)
-    return MongeMap(network, frame, _unlike(np.asarray(moved), judges), direct, saved / direct if direct > 0 else 0.0)
+    scales, allowed = column_scales(judges), _FITTED + _CHANCE / min(len(held), len(judges))
+    scale = np.where(scales.constant, np.max(scales.scale), scales.scale)
+    misfits = _unlike(np.asarray(moved) / scale, judges / scale), _unlike(held / scale, judges / scale)
+    figures = _unlike(np.asarray(moved), judges), direct, saved / direct if direct > 0 else 0.0
+    return MongeMap(network, frame, *figures, units, allowed, misfits, ending.ending, int(ending.step), warnings)
 
 
 def _split(points: np.ndarray) -> tuple[np.ndarray, np.ndarray]:

@@ -15,6 +15,9 @@ from jaxtyping import Array, Float
 from ..core import trees
 from ..core.errors import InputError, check_finite_number, is_traced
 from ..core.inputs import as_floats
+from ..core.result import Quality, Result
+from ..core.status import Ending, Status
+from ..parts.endings import ended
 from ..parts.nets import Perceptron
 
 __all__ = ["Frame", "MongeMap", "between", "check_points", "power_of"]
@@ -124,7 +127,7 @@ def _length(z: Array) -> Array:
     return jnp.sqrt(jnp.sum(z**2, axis=-1, keepdims=True) + jnp.finfo(z.dtype).eps ** 2)
 
 
-class MongeMap(eqx.Module):
+class MongeMap(eqx.Module, Result):
     """A map T that was learned from two clouds of points: `T(x)` moves any others.
 
     **Fields:**
@@ -134,6 +137,10 @@ class MongeMap(eqx.Module):
     - `excess`: the share of it that another map between the same points would save: the exact Monge gap over the cost.
 
     All three are measured on points that were left out of the training, if there are at least 100 of each cloud.
+
+    It is a `Result` whose `x` is the map itself. Its quality is the misfit of standardized coordinates, so that none
+    hides another; it is a success if that is below `allowed`, which grows as the points get fewer.
+    `units`: what the coordinates are divided by for the network and the costs.
     """
 
     network: Perceptron
@@ -141,6 +148,30 @@ class MongeMap(eqx.Module):
     misfit: Any
     cost: Any
     excess: Any
+    units: Any = 1.0
+    allowed: Any = 1.0
+    standardized_misfits: tuple[Any, Any] = (0.0, 1.0)
+    ending: Ending = eqx.field(static=True, default=Ending.STEP_LIMIT)
+    steps: int = eqx.field(static=True, default=0)
+
+    warnings: tuple[str, ...] = eqx.field(static=True, default=())
+
+    @property
+    def x(self) -> MongeMap:
+        return self
+
+    @property
+    def status(self) -> Status:
+        return ended("monge_gap", self.ending, self.steps)
+
+    @property
+    def success(self) -> bool:
+        return bool(max(self.misfit, self.standardized_misfits[0]) <= self.allowed)
+
+    @property
+    def quality(self) -> Quality:
+        moved, unmoved = map(float, self.standardized_misfits)
+        return Quality("standardized misfit", moved, unmoved, "not moving")
 
     def __call__(self, x: Any) -> Float[Array, "n d"]:
         """The moved points, of shape (n, d) as `x`.
@@ -148,10 +179,11 @@ class MongeMap(eqx.Module):
         **Raises:** `InputError` for points of another dimension.
         """
         cost = "sphere" if self.frame.on_sphere else None
-        return _moved(self.frame, self.network, jnp.asarray(check_points("x", x, cost, len(self.frame.source))))
+        points = jnp.asarray(check_points("x", x, cost, len(self.frame.source)))
+        return self.units * _moved(self.frame, self.network, points / self.units)
 
     def __str__(self) -> str:
-        return (
+        return self.summary(
             f"map of points with {len(self.frame.source)} coordinates: misfit {float(self.misfit):.2g} (0 to 1), "
             f"cost {float(self.cost):.4g}, of which {float(self.excess):.1%} could be saved"
         )

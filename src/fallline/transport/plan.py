@@ -24,20 +24,26 @@ from ..core import trees
 from ..core.errors import InputError, check_count, is_traced
 from ..core.inputs import as_floats
 from ..core.memory import check_allocation
+from ..core.result import Quality, Result
+from ..core.status import Status
+from ..parts.endings import converged_if, flag
 from ..parts.linalg import conjugate_gradient
 from .cost import Cost, Distances
+from .cost_range import independent_cost, is_concrete
 
 __all__ = ["Plan", "follow", "solve_for_sums"]
 
 _HOST_BLOCK = 2**22  # entries that are looked through at once for the largest
+_USABLE = 1e-3  # a marginal error with which a plan is a success, whatever the tolerance
 _PRODUCTS = 1000  # the most products with the plan for a derivative
 
 
-class Plan(eqx.Module):
+class Plan(eqx.Module, Result):
     """A matrix of shape (n, m) that says how much of each source goes to each target; it is never stored.
 
     **Fields:** `kernel`, the costs times η; `u`, `v`, with P_ij = exp(u_i + v_j − ηC_ij); `a`, `b`, the sums that
-    the rows and columns should have; `eta`.
+    the rows and columns should have; `eta`; `tolerance`, the marginal error that was to be reached, and the `steps`
+    that were taken. It is a `Result` whose `x` is the dense matrix, and a success if its sums are right.
 
     It can be made and used inside `jit` and `vmap`, and differentiates in costs, points and weights.
     """
@@ -48,6 +54,41 @@ class Plan(eqx.Module):
     a: Float[Array, " n"]
     b: Float[Array, " m"]
     eta: Float[Array, ""]
+    tolerance: Any = eqx.field(default=_USABLE, kw_only=True)
+    steps: Any = eqx.field(default=0, kw_only=True)
+
+    @property
+    def x(self) -> Float[Array, "n m"]:
+        return self.dense()
+
+    @property
+    def status(self) -> Status:
+        return converged_if("transport", self._error <= 2 * self.tolerance, self.steps)  # 2: rows and columns
+
+    @property
+    def success(self) -> Any:
+        return self.has_its_sums
+
+    @property
+    def has_its_sums(self) -> Any:
+        """Whether the marginal error is within the tolerance, or below a thousandth."""
+        return flag(self._error <= jnp.maximum(2 * self.tolerance, _USABLE))
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        return ()
+
+    @property
+    def quality(self) -> Quality | None:
+        if not is_concrete(self.kernel):
+            return None
+        baseline = independent_cost(self.kernel, self.a, self.b) / self.eta
+        return Quality("cost", float(self.cost), float(baseline), "the independent plan")
+
+    @property
+    def _error(self) -> Array:
+        """`marginal_error`, also of a batch of plans."""
+        return jax.vmap(lambda plan: plan._error)(self) if np.ndim(self.eta) else self.marginal_error
 
     @property
     def shape(self) -> tuple[int, int]:
@@ -56,7 +97,7 @@ class Plan(eqx.Module):
     @property
     def T(self) -> Plan:
         """The plan from the targets to the sources."""
-        return Plan(self.kernel.T, self.v, self.u, self.b, self.a, self.eta)
+        return Plan(self.kernel.T, self.v, self.u, self.b, self.a, self.eta, tolerance=self.tolerance, steps=self.steps)
 
     @property
     def potentials(self) -> tuple[Float[Array, " n"], Float[Array, " m"]]:
@@ -142,9 +183,12 @@ class Plan(eqx.Module):
             start = min(first, n - size)
             yield first, np.asarray(_entries(self, start, size))[first - start :]
 
-    def __str__(self) -> str:
+    def _headline(self) -> str:
         n, m = self.shape
         return f"plan of {n} x {m}: cost {float(self.cost):.6g}, marginal error {float(self.marginal_error):.2g}"
+
+    def __str__(self) -> str:
+        return self.summary(self._headline())
 
 
 @functools.partial(jax.jit, static_argnames="size")

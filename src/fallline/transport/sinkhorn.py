@@ -62,12 +62,13 @@ def sinkhorn(
     eta = real(eta, a)
     kernel = costs.times(eta)
     begin = (jnp.zeros_like(a), jnp.zeros_like(b)) if start is None else (start.u, start.v)
-    u, v = _scale(*jax.lax.stop_gradient((kernel, a, b, begin, real(tolerance, a), count(steps))))
-    return Plan(kernel, *follow(kernel, a, b, u, v), a, b, eta)
+    tolerance = real(tolerance, a)
+    u, v, taken = _scale(*jax.lax.stop_gradient((kernel, a, b, begin, tolerance, count(steps))))
+    return Plan(kernel, *follow(kernel, a, b, u, v), a, b, eta, tolerance=tolerance, steps=taken)
 
 
 @jax.jit
-def _scale(kernel: Cost, a: Array, b: Array, start: Any, tolerance: Any, steps: Any) -> tuple[Array, Array]:
+def _scale(kernel: Cost, a: Array, b: Array, start: Any, tolerance: Any, steps: Any) -> tuple[Array, Array, Array]:
     kernel, limit = kernel.stored(), tolerance * jnp.sum(b)
     tiny = jnp.finfo(b.dtype).tiny  # a column that gets nothing yet
 
@@ -97,8 +98,8 @@ def _scale(kernel: Cost, a: Array, b: Array, start: Any, tolerance: Any, steps: 
     u, v = start
     v = jnp.log(b) - kernel.T.log_sums(u)
     first = *_in_order(kernel.balanced(v, a, u), v), jnp.int32(0)
-    u, v, _, _ = jax.lax.while_loop(goes_on, update, first)
-    return u, v
+    u, v, _, taken = jax.lax.while_loop(goes_on, update, first)
+    return u, v, taken
 
 
 def _in_order(balanced: tuple[Array, Array], v: Array) -> tuple[Array, Array, Array]:

@@ -35,21 +35,26 @@ solver (`ot.emd2` of POT) is faster.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
+import equinox as eqx
 import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, Int
 
-from ..core.errors import InputError, check_count, check_flag, check_positive, is_traced
+from ..core.errors import InputError, check_count, check_flag, check_positive, is_traced, warn
 from .cost import Cost
+from .cost_range import BLURRED, EXTREME, is_concrete, needed_cost, usual_range
 from .groups import alike, continued, few, refined
-from .inputs import costs_of, count, real, weights
+from .inputs import costs_of, count, in_units, real, weights
 from .newton import Iterate, Kept, newton_step
 from .plan import Plan, follow
 
 __all__ = ["NewtonPlan", "sinkhorn_newton_sparse"]
 
+_ETA = 1200.0  # by default, for costs whose usual range is 1
+_ROUNDED, _LARGEST = 3e-3, 1e9  # with extreme costs: the largest rounding error of an entry, and the largest η
 _FIRST, _FACTOR = 10.0, 4.0  # η at the start, and from one value to the next,
 _CLOSE, _MOST = 0.01, 20  # which comes at this marginal error, or after so many steps
 _UPDATES = 2  # of Sinkhorn's, at each value
@@ -62,16 +67,30 @@ class NewtonPlan(Plan):
 
     **Further fields:** `newton_steps`, at the last η; `products`, steps of conjugate gradients at all values of η;
     `errors` and `values`: the marginal error and η times the dual value, before these Newton steps and after each, up
-    to 1,000; inside `jit` NaN follows.
+    to 1,000; inside `jit` NaN follows. With the default η it is no success where extreme costs have blurred it.
     """
 
     newton_steps: Int[Array, ""]
     products: Int[Array, ""]
     errors: Float[Array, " steps"]
     values: Float[Array, " steps"]
+    has_default_eta: bool = eqx.field(static=True, default=False, kw_only=True)
+    unscaled: tuple[str, ...] = eqx.field(static=True, default=(), kw_only=True)
 
-    def __str__(self) -> str:
-        return f"{super().__str__()} after {int(self.newton_steps)} Newton steps"
+    @property
+    def success(self) -> Any:
+        return False if self._is_blurred else super().success
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        return (*self.unscaled, *[BLURRED.format("eta")] * self._is_blurred)
+
+    @property
+    def _is_blurred(self) -> bool:
+        return self.has_default_eta and is_concrete(self.kernel) and 0 < usual_range(self.kernel) < 0.9 * _ETA / EXTREME
+
+    def _headline(self) -> str:
+        return f"{super()._headline()} after {int(self.newton_steps)} Newton steps"
 
 
 def sinkhorn_newton_sparse(
@@ -81,36 +100,41 @@ def sinkhorn_newton_sparse(
     cost: Any = None,
     a: Any = None,
     b: Any = None,
-    eta: float = 1200.0,
+    eta: float | None = None,
     tolerance: float = 1e-8,
     steps: int = 50,
     warm_up: int | None = None,
     density: float | None = None,
     threshold: float | None = None,
     growing: bool = False,
+    standardize: bool = False,
 ) -> NewtonPlan:
     """Match two clouds of points by entropic optimal transport (Tang et al. 2024).
 
     **Arguments:**
     - `x`, `y`: points, of shapes (n, d) and (m, d).
     - `cost`: a function of two points, by default their squared distance; or, without `x` and `y`, a matrix (n, m).
-    - `a`, `b`: weights above 0 with equal totals, of shapes (n,) and (m,); by default all equal.
+    - `a`, `b`: weights of at least 0 with equal totals, of shapes (n,) and (m,); by default all equal.
     - `eta`: η, for costs whose range is 1: the larger, the nearer to a plan without entropy, and the harder in 32 bits.
+      By default 1200; outside `jit` that is for the range without extreme costs, such as those of a forbidden pair.
     - `tolerance`: the marginal error that ends the run; at least η times the machine epsilon.
     - `steps`: the most Newton steps at the last η.
     - `warm_up`: Sinkhorn updates at the last η, in place of the start with growing η.
     - `density`: Newton's system keeps this share of the plan's entries, the largest; or
     - `threshold`: those of at least this share of their row. By default it keeps all that the memory holds.
     - `growing`: whether more are kept, by a factor of 2, after each step that does not halve the error.
+    - `standardize`: whether squared distances count each coordinate in its standard deviation. The points stay in
+      their units. Without it there is a warning where one coordinate hides another.
 
-    **Returns:** the plan, see `Plan`. Check its `marginal_error`: it is the share of the mass that is not where it
-    should be.
+    **Returns:** the plan, see `Plan`. Check its `success`; `marginal_error` is the share of the mass that is not where
+    it should be.
 
     It can be used inside `jit`, `vmap` and derivatives, which hold η in units of the costs fixed.
 
     **Raises:** `InputError` for arguments that cannot be used.
     """
-    given = costs_of(x, y, cost)
+    given, unscaled = in_units(costs_of(x, y, cost), x, standardize)
+    has_default_eta, eta = eta is None, _ETA if eta is None else eta
     check_positive("eta", eta)
     sharpest = _BLURRED / jnp.finfo(given.scale.dtype).eps
     if not is_traced(eta) and eta > sharpest:
@@ -135,14 +159,50 @@ def sinkhorn_newton_sparse(
     shares = [None if share is None else real(share, p) for share in (density, threshold)]
     kept = Kept(shares[0], shares[1], jnp.asarray(growing))
     updates = None if warm_up is None else count(warm_up)
-    problem = still, p, q, real(eta, p), real(tolerance, p), kept, count(steps)
     by_groups = not given.fits and warm_up is None and density is None and threshold is None
-    scaled, u, v, *found = _solve_by_groups(*problem) if by_groups else _solve(*problem, updates)
-    u, v = (v, u) if turned else (u, v)
-    if not is_traced(found):
-        found = [*found[:2], *(trace[: int(found[0]) + 1] for trace in found[2:])]
-    kernel = given.times(scaled)
-    return NewtonPlan(kernel, *follow(kernel, a, b, u, v), a, b, scaled, *found)
+
+    def solved(span: Any, eta: Any, least: Any = 0.0) -> NewtonPlan:
+        """The plan at η for costs in units of `span`, to the tolerance or to `least`."""
+        eta = real(eta, p)
+        goal = _reachable(jnp.maximum(real(tolerance, p), least), eta)
+        problem = still.times(real(1 / span, p)), p, q, eta, goal, kept, count(steps)
+        u, v, *found = _solve_by_groups(*problem) if by_groups else _solve(*problem, updates)
+        u, v = (v, u) if turned else (u, v)
+        if not is_traced(found):
+            found = [*found[:2], *(trace[: int(found[0]) + 1] for trace in found[2:])]
+        scaled = eta * real(1 / span, p)
+        kernel, notes = given.times(scaled), {"has_default_eta": has_default_eta, "unscaled": unscaled}
+        return NewtonPlan(
+            kernel, *follow(kernel, a, b, u, v), a, b, scaled, *found, tolerance=goal, steps=found[0], **notes
+        )
+
+    spread = still.spread()
+    spread = jnp.where(spread > 0, spread, 1)
+    if has_default_eta and not is_traced((given, a, b, tolerance, steps, spread)):
+        usual = usual_range(still)
+        if 0 < EXTREME * usual < spread:
+            plan = _despite_extremes(
+                solved, float(spread), usual, float(needed_cost(still)), float(jnp.finfo(p.dtype).eps)
+            )
+            for message in plan.warnings[len(unscaled) :]:
+                warn(message)
+            return plan
+    return solved(spread, eta)
+
+
+def _despite_extremes(
+    solved: Callable[..., NewtonPlan], spread: float, usual: float, needed: float, eps: float
+) -> NewtonPlan:
+    """The plan at the default η for the usual costs, as far as rounding errors allow.
+
+    Growing η begins at the usual costs, which is enough where the plan can avoid the extreme ones; else at these.
+    """
+    sharpest = min(_ROUNDED / eps, _LARGEST)
+    eta = min(_ETA, sharpest * usual / needed) if needed else _ETA
+    for attempt in ((usual, eta, eta * needed / usual * eps), (spread, min(_ETA * spread / usual, sharpest))):
+        if attempt[1] / attempt[0] > _ETA / spread and (plan := solved(*attempt)).has_its_sums:
+            return plan
+    return solved(spread, _ETA)
 
 
 class Run(NamedTuple):
@@ -158,25 +218,18 @@ class Run(NamedTuple):
 def _solve(
     cost: Cost, a: Array, b: Array, eta: Array, tolerance: Array, kept: Kept, steps: Array, warm_up: Any
 ) -> tuple[Array, ...]:
-    """η in units of the costs, u, v, and the last four fields of the plan."""
-    unit = _unit(cost)
-    run = _rising(cost.times(unit).stored(), a, b, eta, _reachable(tolerance, eta), warm_up, kept, steps)
-    return eta * unit, run.here.u, run.here.v, run.steps, run.here.products, *run.trace
+    """u, v, and the further fields of the plan."""
+    run = _rising(cost.stored(), a, b, eta, tolerance, warm_up, kept, steps)
+    return run.here.u, run.here.v, run.steps, run.here.products, *run.trace
 
 
 def _solve_by_groups(
     cost: Cost, a: Array, b: Array, eta: Array, tolerance: Array, kept: Kept, steps: Array
 ) -> tuple[Array, ...]:
     """The same from the plan between groups, in three programs: compiling them as one takes 160 MB more."""
-    unit, orders, ordered, groups = _grouped(cost, a, b)
+    orders, ordered, groups = _grouped(cost, a, b)
     run = _rising(*groups, eta, real(_CLOSE, a), None, kept, count(_MOST))
-    return eta * unit, *_from_groups(*ordered, orders, run, eta, tolerance, steps)
-
-
-def _unit(cost: Cost) -> Float[Array, ""]:
-    """The factor that gives the costs a range of 1."""
-    spread = cost.spread()
-    return 1 / jnp.where(spread > 0, spread, 1)
+    return _from_groups(*ordered, orders, run, eta, tolerance, steps)
 
 
 def _reachable(tolerance: Array, eta: Array) -> Float[Array, ""]:
@@ -186,21 +239,21 @@ def _reachable(tolerance: Array, eta: Array) -> Float[Array, ""]:
 
 @jax.jit
 def _grouped(cost: Cost, a: Array, b: Array) -> tuple[Any, ...]:
-    """The unit of the costs, orders of rows and columns, the problem in these orders, and that between its groups."""
-    unit, rows, columns = _unit(cost), alike(cost.T), alike(cost)
-    ordered = cost.times(unit).at(rows).T.at(columns).T, a[rows], b[columns]
-    return unit, (rows, columns), ordered, few(*ordered)
+    """Orders of rows and columns, the problem in these orders, and that between its groups."""
+    rows, columns = alike(cost.T), alike(cost)
+    ordered = cost.at(rows).T.at(columns).T, a[rows], b[columns]
+    return (rows, columns), ordered, few(*ordered)
 
 
 @jax.jit
 def _from_groups(
     cost: Cost, a: Array, b: Array, orders: tuple[Array, Array], run: Run, eta: Array, tolerance: Array, steps: Array
 ) -> tuple[Array, ...]:
-    """u and v in the order that was given, and the last four fields of the plan, from the `run` between groups."""
+    """u and v in the order that was given, and the further fields of the plan, from the `run` between groups."""
     kernel, (rows, columns) = cost.times(eta), orders
     u, v, sums = _updated(kernel, a, b, continued(kernel, a, run.here.v), _UPDATES)
     here, trace = run.here._replace(u=u, v=v, columns=sums), jnp.full_like(run.trace, jnp.nan)
-    here, taken, trace = refined(kernel, a, b, here, _reachable(tolerance, eta), steps, trace)
+    here, taken, trace = refined(kernel, a, b, here, tolerance, steps, trace)
     u, v = jnp.zeros_like(a).at[rows].set(here.u), jnp.zeros_like(b).at[columns].set(here.v)
     return u, v, taken, here.products, *trace
 

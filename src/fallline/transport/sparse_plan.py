@@ -15,8 +15,12 @@ from ..core import trees
 from ..core.errors import InputError, is_traced
 from ..core.inputs import as_floats
 from ..core.memory import check_allocation
+from ..core.result import Quality, Result
+from ..core.status import Ending, Status
+from ..parts.endings import converged_if, flag
 from .blocks import by_blocks
 from .cost import Cost, Distances
+from .cost_range import BLURRED, EXTREME, independent_cost, is_concrete, usual_range
 
 __all__ = ["SparsePlan", "prices", "shares"]
 
@@ -42,7 +46,7 @@ def prices(lines: Cost, places: Int[Array, "p k"]) -> Float[Array, "p k"]:
     return by_blocks(lines, jnp.zeros(lines.shape[1], lines.scale.dtype), of, places)[0]
 
 
-class SparsePlan(eqx.Module):
+class SparsePlan(eqx.Module, Result):
     """A matrix of shape (n, m) with at most k entries in each line; the lines are its columns, or its rows.
 
     **Fields:**
@@ -54,6 +58,9 @@ class SparsePlan(eqx.Module):
     - `dual_error`: the marginal error of the plan that belongs to this bound. Where it is 0, that one is returned, and
       it is the best of all.
     - `steps`: of the solver for the bound.
+
+    It is a `Result` whose `x` is the dense matrix. It is a success if its sums are right, its `gap` is a small part of
+    what it saves on the independent plan, and no extreme costs have blurred it at the default γ.
     """
 
     lines: Cost
@@ -69,6 +76,47 @@ class SparsePlan(eqx.Module):
     dual_error: Float[Array, ""]
     steps: Int[Array, ""]
     by_rows: bool = eqx.field(static=True)
+    has_default_gamma: bool = eqx.field(static=True, default=False)
+    unscaled: tuple[str, ...] = eqx.field(static=True, default=())
+
+    @property
+    def x(self) -> Float[Array, "n m"]:
+        return self.dense()
+
+    @property
+    def status(self) -> Status:
+        has_sums, is_best, _ = self._tests
+        return converged_if("sparsity_constrained_ot", has_sums & is_best, self.steps, Ending.UNCERTIFIED)
+
+    @property
+    def success(self) -> Any:
+        has_sums, is_best, is_good = self._tests
+        return False if self._is_blurred else flag(has_sums & (is_best | is_good))
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        return (*self.unscaled, *[BLURRED.format("gamma")] * self._is_blurred)
+
+    @property
+    def quality(self) -> Quality | None:
+        if not is_concrete(self.lines):
+            return None
+        baseline = independent_cost(self.lines, self.masses, self.sums)
+        return Quality("cost", float(self.cost), float(baseline), "the independent plan")
+
+    @property
+    def _tests(self) -> tuple[Array, Array, Array]:
+        """Whether the sums are right, the value is at its bound, and near it; also of a batch of plans."""
+        if np.ndim(self.gamma):
+            return jax.vmap(lambda plan: plan._tests)(self)
+        saved, gap = independent_cost(self.lines, self.masses, self.sums) - self.cost, self.gap
+        return self.marginal_error <= _MISSED, gap <= _MISSED * jnp.abs(self.value), gap <= _NEAR * saved
+
+    @property
+    def _is_blurred(self) -> bool:
+        if not (self.has_default_gamma and is_concrete(self.lines)):
+            return False
+        return 0 < 1.1 * EXTREME * usual_range(self.lines) < float(self.gamma * jnp.sum(self.masses))
 
     @property
     def shape(self) -> tuple[int, int]:
@@ -175,9 +223,10 @@ class SparsePlan(eqx.Module):
         line, error, above = "row" if self.by_rows else "column", float(self.marginal_error), float(self.gap)
         found = f"plan of {n} x {m} with at most {k} entries in a {line}: cost {float(self.cost):.6g}, "
         if error > _MISSED:
-            return f"{found}but {error:.2g} of the mass is not where it should be"
+            return self.summary(f"{found}but {error:.2g} of the mass is not where it should be")
         share = max(above, 0) / max(abs(float(self.value)), float(jnp.finfo(self.entries.dtype).tiny))
-        return f"{found}marginal error {error:.2g}, at most {share:.2g} above the best such plan"
+        return self.summary(f"{found}marginal error {error:.2g}, at most {share:.2g} above the best such plan")
 
 
+_NEAR = 0.05  # the largest gap of a success, as a share of what the plan saves
 _MISSED = 1e-2  # the marginal error from which on a plan counts as one that misses its sums

@@ -44,7 +44,8 @@ from jaxtyping import Array, Float
 from ..core.errors import InputError, check_choice, check_count, check_flag, check_positive, is_traced, warn
 from ..core.setup import check_key
 from .cost import Cost
-from .inputs import costs_of, count, real, weights
+from .cost_range import EXTREME, usual_range
+from .inputs import costs_of, count, in_units, real, weights
 from .quasi_newton import lowest
 from .sparse_plan import SparsePlan, prices, shares
 from .sparse_refit import SWEEPS, Chosen, across, refitted, semi_dual
@@ -64,7 +65,7 @@ def sparsity_constrained_ot(
     cost: Any = None,
     a: Any = None,
     b: Any = None,
-    gamma: float = 1.0,
+    gamma: float | None = None,
     sparse: str = "columns",
     dual: bool = False,
     unbalanced: float | None = None,
@@ -72,6 +73,7 @@ def sparsity_constrained_ot(
     tolerance: float = 1e-8,
     steps: int = 300,
     key: Array | int = 0,
+    standardize: bool = False,
 ) -> SparsePlan:
     """Match two clouds of points so that each has few partners (Liu, Puigcerver and Blondel 2023).
 
@@ -79,22 +81,25 @@ def sparsity_constrained_ot(
     - `x`, `y`: points, of shapes (n, d) and (m, d).
     - `k`: the most entries of a column, or row; by default 10, or twice the least with which there is a plan.
     - `cost`: a function of two points, by default their squared distance; or, without `x` and `y`, a matrix (n, m).
-    - `a`, `b`: weights above 0 with equal totals, of shapes (n,) and (m,); by default all equal.
+    - `a`, `b`: weights of at least 0 with equal totals, of shapes (n,) and (m,); by default all equal.
     - `gamma`: γ, for costs whose range is 1 and weights that add up to 1: the smaller, the nearer to exact transport.
+      By default 1; for a balanced problem outside `jit` that is for the range without extreme costs.
     - `sparse`: "columns", so that each target comes from at most k sources; or "rows".
     - `dual`: whether the dual problem is solved, not the semi-dual one.
     - `unbalanced`: the sums across the sparse lines, with `dual` all sums, may differ from the weights, at a price of
       this times their Kullback–Leibler divergence (in the units of `gamma`). The totals may differ then.
     - `batch_size`: so many lines are drawn for each step of Adam; by default L-BFGS sees all. `key`: for the draws.
     - `tolerance`: the marginal error that ends the run; `steps`: the most steps of the solver.
+    - `standardize`: as for `sinkhorn_newton_sparse`.
 
-    **Returns:** the plan, see `SparsePlan`. Check its `marginal_error`, and its `gap` to the best plan.
+    **Returns:** the plan, see `SparsePlan`. Check its `success`, or its `marginal_error` and `gap`.
 
     It can be used inside `jit`, `vmap` and derivatives, which hold the plan fixed: that is exact for `value`.
 
     **Raises:** `InputError` for arguments that cannot be used. Warns where k is too small for any plan.
     """
-    given = costs_of(x, y, cost)
+    given, unscaled = in_units(costs_of(x, y, cost), x, standardize)
+    has_default_gamma, gamma = gamma is None and unbalanced is None, 1.0 if gamma is None else gamma
     check_choice("sparse", sparse, ("columns", "rows"))
     for name, number in {"gamma": gamma, "tolerance": tolerance, "unbalanced": unbalanced}.items():
         if number is not None or name != "unbalanced":
@@ -114,8 +119,22 @@ def sparsity_constrained_ot(
     drawn = check_key(key, "the draws")
     numbers = (None if value is None else real(value, a) for value in (gamma, unbalanced, tolerance))
     given = jax.lax.stop_gradient((lines, masses, sums, *numbers, count(steps)))
-    entries, places, *found = solve(*given, drawn, k=k, dual=bool(dual), batch_size=batch_size)
-    return SparsePlan(lines, entries, places, prices(lines, places), *found, by_rows=by_rows)
+    notes = {"by_rows": by_rows, "has_default_gamma": has_default_gamma, "unscaled": unscaled}
+
+    def solved(span: float) -> SparsePlan:
+        options = {"k": k, "dual": bool(dual), "batch_size": batch_size, "span": real(span, a)}
+        entries, places, *found = solve(*given, drawn, **options)
+        return SparsePlan(lines, entries, places, prices(lines, places), *found, **notes)
+
+    if not has_default_gamma or is_traced((lines, given, drawn, jnp.zeros(()))):
+        return solved(0.0)
+    usual = usual_range(lines)
+    if 0 < EXTREME * usual < lines.spread() and (plan := solved(usual)).success:
+        return plan
+    plan = solved(0.0)
+    for message in plan.warnings[len(unscaled) :]:
+        warn(message)
+    return plan
 
 
 def _count(k: Any, lines: int, others: int, balanced: bool) -> int:
@@ -134,11 +153,14 @@ def _count(k: Any, lines: int, others: int, balanced: bool) -> int:
 @functools.partial(jax.jit, static_argnames=("k", "dual", "batch_size"))
 def solve(
     lines: Cost, masses: Array, sums: Array, gamma: Any, price: Any, tolerance: Any, steps: Any, key: Array,
-    *, k: int, dual: bool = False, batch_size: int | None = None, sweeps: int = SWEEPS,
+    *, k: int, dual: bool = False, batch_size: int | None = None, sweeps: int = SWEEPS, span: Any = 0.0,
 ) -> tuple[Array, ...]:  # fmt: skip
-    """The fields of a `SparsePlan` from `entries` to `steps`, without `prices`; `sweeps` is for `refitted`."""
+    """The fields of a `SparsePlan` from `entries` to `steps`, without `prices`; `sweeps` is for `refitted`.
+
+    `span` is the unit of the costs, or 0 for their range.
+    """
     spread, total = lines.spread(), jnp.sum(masses)
-    spread = jnp.where(spread > 0, spread, 1)
+    spread = jnp.where(span > 0, span, jnp.where(spread > 0, spread, 1))
     lines, masses, sums = lines.times(1 / spread).stored(), masses / total, sums / total
     rounding = 4 * jnp.finfo(sums.dtype).eps * max(lines.shape) / gamma
     tolerance = jnp.maximum(tolerance, jnp.minimum(rounding, _COARSE))

@@ -45,6 +45,7 @@ from jaxtyping import Array
 from ...core import trees
 from ...core.errors import InputError, check_choice, check_positive, is_traced, warn
 from ...core.inputs import as_floats
+from ...core.result import Quality, Result
 from ...core.setup import check_key
 from ...core.status import Ending, Status
 from ..losses import modulus, times
@@ -61,8 +62,8 @@ _ROUNDING = 1e-5  # of the largest: where it is less than this, as in a scene wi
 _DARK = 1e-3  # at this part of the largest
 
 
-class Deconvolved(eqx.Module):
-    """Signals and filters, and how well they explain the data.
+class Deconvolved(eqx.Module, Result):
+    """Signals and filters, and how well they explain the data: a `Result` whose `x` is `Pair(filter, signal)`.
 
     **Fields:**
     - `signal`, `filter`: the answer; of several sources, with a leading axis. Only their product is determined. The
@@ -83,6 +84,26 @@ class Deconvolved(eqx.Module):
     data: int = eqx.field(static=True)
     unknowns: int = eqx.field(static=True)
 
+    @property
+    def x(self) -> Pair:
+        return Pair(self.filter, self.signal)
+
+    @property
+    def status(self) -> Status:
+        return self.run.status
+
+    @property
+    def success(self) -> Any:
+        return self.run.success
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        return self.run.warnings
+
+    @property
+    def quality(self) -> Quality | None:
+        return self.run.quality
+
     def __str__(self) -> str:
         if isinstance(self.misfit, jax.core.Tracer) or np.ndim(self.misfit):
             return repr(self)
@@ -96,7 +117,7 @@ class Deconvolved(eqx.Module):
             lines[1] += ": many other answers explain them as well"
         if taps > 4 and np.max(mu) > _COHERENT * taps:
             lines[2] += ": the data say little about the others"
-        return "\n".join(lines)
+        return self.summary(*lines)
 
 
 def nonconvex_demixing(

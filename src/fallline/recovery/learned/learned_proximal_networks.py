@@ -52,12 +52,17 @@ from ...core.errors import InputError, check_choice, check_count, check_nonnegat
 from ...core.inputs import as_floats
 from ...core.optimizer import optimizer
 from ...core.problem import EmpiricalRisk
+from ...core.result import Quality, Result
 from ...core.setup import check_key
+from ...core.status import Ending, Status
+from ...parts.endings import ended
+from ...parts.scaling import column_scales
 from .convex_potentials import ConvexPotential, adam_within_convex, conjugates
 
 __all__ = ["LearnedProximal", "learned_proximal_networks"]
 
 _KERNEL = 3  # the width of convolutions
+_APART, _UNEVEN = 3.0, 10.0  # the spread of all numbers over that within an entry: to center each, and to warn
 _FEWEST = 10  # samples
 _RATES = 3e-3, 5e-4  # of Adam at the beginning of the first stage and of the second; later ones fall with γ
 _GAMMAS = {True: (0.5, 0.4, 0.3, 0.2, 0.1), False: (6.4, 3.2, 1.6, 0.8)}  # for single numbers, and for signals
@@ -95,11 +100,12 @@ class ProximalMatching(EmpiricalRisk):
         return {"value": jnp.mean(self.losses(x, jax.tree.map(lambda a: a[: self.batch_size], self.data)))}
 
 
-class LearnedProximal(eqx.Module):
+class LearnedProximal(eqx.Module, Result):
     """A trained denoiser: `f(y)` denoises one signal or a stack of them, `f.prior(x)` says how improbable they are.
 
     **Fields:** `noise`: σ, that it was trained with; `error`: what it leaves of it, the root mean square of f(y) − x on
     samples that were held out; `shape`: of a signal; `potential`, `center`, `spread`: f(y) = c + s ∇ψ((y − c)/s).
+    It is a `Result` whose `x` is the denoiser itself, and a success if it leaves less noise than it was given.
     """
 
     potential: ConvexPotential
@@ -108,6 +114,25 @@ class LearnedProximal(eqx.Module):
     noise: Any
     error: Any
     shape: tuple[int, ...] = eqx.field(static=True)
+    ending: Ending = eqx.field(static=True, default=Ending.STEP_LIMIT)
+    steps: int = eqx.field(static=True, default=0)
+    warnings: tuple[str, ...] = eqx.field(static=True, default=())
+
+    @property
+    def x(self) -> LearnedProximal:
+        return self
+
+    @property
+    def status(self) -> Status:
+        return ended("learned_proximal_networks", self.ending, self.steps)
+
+    @property
+    def success(self) -> bool:
+        return self.quality.beats_baseline
+
+    @property
+    def quality(self) -> Quality:
+        return Quality("held-out error", float(self.error), float(self.noise), "no denoising")
 
     def __call__(self, y: Any) -> Float[Array, ...]:
         """The denoised signal, or signals.
@@ -150,7 +175,7 @@ class LearnedProximal(eqx.Module):
         noise, error = float(self.noise), float(self.error)
         shrunk = 1 / math.hypot(1, noise / float(self.spread))
         verdict = "" if error < noise else "; that is no denoiser: more samples or steps may help"
-        return (
+        return self.summary(
             f"denoiser of signals of shape {self.shape}: of noise {noise:.3g} it leaves {error:.3g} "
             f"({error / noise:.0%}) on samples that it has not seen; shrinking all numbers towards their mean leaves "
             f"{shrunk:.0%}{verdict}"
@@ -196,9 +221,13 @@ def learned_proximal_networks(
     data = np.asarray(as_floats("samples", samples, expected))
     if data.ndim < 1 or len(data) < _FEWEST:
         raise InputError("samples", trees.describe(data), expected)
-    center, spread = float(np.mean(data, dtype=np.float64)), float(np.std(data, dtype=np.float64))
-    if not spread > 1e-6 * abs(center):
-        raise InputError("samples", f"{len(data)} times nearly the same, {center:g}", "signals that vary")
+    center, spread, warnings = _frame(data, per_entry=kind == "dense")
+    if not spread > 1e-6 * np.max(np.abs(center)):
+        raise InputError(
+            "samples",
+            f"{len(data)} times nearly the same, {np.mean(center):g}",
+            "signals that vary, in the precision of the run",
+        )
     if noise is None:
         noise = spread / 2
     check_positive("noise", noise)
@@ -223,16 +252,38 @@ def learned_proximal_networks(
     both = np.stack([rows, rows + sigma * rng.standard_normal(rows.shape)]).astype(jax.dtypes.canonicalize_dtype(float))
     held, (clean, noisy) = both[:, : len(data) // 10], both[:, len(data) // 10 :]
     network = ConvexPotential(rng, shape, int(hidden), int(layers), kernel, sharpness, convexity)
+    ending, taken = Ending.STEP_LIMIT, 0
     for i, inverse_gamma in enumerate([0.0, *(1 / (gamma * sigma * root) for gamma in gammas)]):
         count = max(int(steps) // 2 // (len(gammas) if i else 1), 1)
         problem = ProximalMatching(clean, sigma, inverse_gamma, min(int(batch_size), len(clean)), noisy)
         rate = _RATES[1] * gammas[i - 1] / gammas[0] if i else _RATES[0]
         solver = optimizer(adam_within_convex, learning_rate=rate, steps=count)
         seed = int(rng.integers(2**31))
-        network = loop.run(problem, network, solver, steps=count, stop=None, every=100, key=seed).x
+        run = loop.run(problem, network, solver, steps=count, stop=None, every=100, key=seed)
+        network, taken = run.x, taken + int(run.steps)
+        if run.status.ending in (Ending.INTERRUPTED, Ending.DIVERGED):
+            ending = run.status.ending
+            break
     off = np.asarray(_gradients(network, held[1])) - held[0]
     error = spread * float(np.sqrt(np.mean(off**2)))
-    return LearnedProximal(network, center, spread, float(noise), error, shape)
+    return LearnedProximal(network, center, spread, float(noise), error, shape, ending, taken, warnings)
+
+
+def _frame(data: np.ndarray, per_entry: bool) -> tuple[Any, float, tuple[str, ...]]:
+    """Center and spread of the samples, and a warning if the spread is not that of most of their numbers.
+
+    Entries whose means lie far apart are centered each by itself, where the network can tell them apart.
+    """
+    center, spread = float(np.mean(data, dtype=np.float64)), float(np.std(data, dtype=np.float64))
+    within = float(np.sqrt(np.mean(np.var(data, axis=0, dtype=np.float64))))
+    if per_entry and spread > _APART * within > 0:
+        center, spread = np.mean(data, axis=0, dtype=np.float64).astype(data.dtype), within
+    scales = column_scales(data.reshape(len(data), -1))
+    if scales.constant.all() or spread <= _UNEVEN * np.median(scales.scale[~scales.constant]):
+        return center, spread, ()
+    message = "samples: the units of some entries, or outliers, set the scale of the noise; standardize each entry"
+    warn(message)
+    return center, spread, (message,)
 
 
 def _checked(gammas: Any) -> tuple[float, ...]:

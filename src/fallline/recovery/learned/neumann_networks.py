@@ -60,9 +60,10 @@ from ...core.errors import InputError, check_choice, check_count, check_positive
 from ...core.inputs import as_floats
 from ...core.optimizer import optimizer
 from ...core.problem import EmpiricalRisk, Problem
+from ...core.result import Quality, Result
 from ...core.setup import check_key
 from ...core.solution import Solution
-from ...core.status import Ending
+from ...core.status import Ending, Status
 from ...parts.nets import Perceptron
 from ..operators import Operator, as_operator
 from .gram import BATCH, Gram, measured
@@ -75,6 +76,8 @@ _WIDTH = 128  # of the two hidden layers of the default network
 _DECAY = 0.5  # of the network's weights a step, in units of the step size
 _RATES = {"neumann": 1.0, "gradient descent": 1.0, "preconditioned": 0.1, "modl": 0.1}  # η or λ at the start
 _BATCH = 32  # examples of a step
+_FAR = 3.0  # a mean signal of so many times the variation around it is taken out
+_BEHIND = 0.25  # the share of the mean's error by which a success may be worse than the Wiener filter
 _LOUD = 0.5  # noise above this share of the measurements is worth a warning
 
 
@@ -151,7 +154,7 @@ def _adam(learning_rate: Any, steps: int, weight_decay: Any) -> optax.GradientTr
 
 
 @dataclasses.dataclass(frozen=True, repr=False, eq=False)
-class Restorer:
+class Restorer(Result):
     """What `neumann_networks` returns. Call it with new measurements, of one signal or of many, for the signals.
 
     **Fields:**
@@ -159,6 +162,11 @@ class Restorer:
       `wiener_error`: that of the Wiener filter, whose answer is `wiener(y)`.
     - `noise`: ‖y − Xβ‖ / ‖y‖ over the examples; `scale`: the root mean square of the signals.
     - `training`: the `Solution`; its `x` is the trained `Unrolled`.
+    - `mean_error`: the error of the mean of the signals; `offset`: the signal and its measurements that are taken out
+      before the network, which is that mean where it is far from 0.
+
+    It is a `Result` whose `x` is the restorer itself, and a success if it is better than the mean, and not much worse
+    than the Wiener filter.
     """
 
     op: Operator
@@ -170,10 +178,30 @@ class Restorer:
     held_out: np.ndarray
     error: float
     wiener_error: float
+    mean_error: float = 1.0
+    offset: tuple[Any, Any] = (0.0, 0.0)
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def x(self) -> Restorer:
+        return self
+
+    @property
+    def status(self) -> Status:
+        return self.training.status
+
+    @property
+    def success(self) -> bool:
+        return self.error < self.mean_error and self.error <= self.wiener_error + _BEHIND * self.mean_error
+
+    @property
+    def quality(self) -> Quality:
+        return Quality("held-out relative error", self.error, self.mean_error, "the mean signal")
 
     def __call__(self, y: Any) -> Signal:
         many, is_single = self.wiener.stacked(y)
-        found = self.scale * _applied(self.training.x, self.gram, _pulled(self.gram, self.op, many) / self.scale)
+        pulled = _pulled(self.gram, self.op, many - self.offset[1]) / self.scale
+        found = self.offset[0] + self.scale * _applied(self.training.x, self.gram, pulled)
         return found[0] if is_single else found
 
     def __str__(self) -> str:
@@ -185,7 +213,7 @@ class Restorer:
             lines.insert(1, "the Wiener filter is better: use `wiener`, or train with more signals or steps")
         if self.training.status.ending is Ending.DIVERGED:
             lines.insert(0, f"the training {self.training.status}; a smaller `learning_rate` may help")
-        return "\n".join(lines)
+        return self.summary(*lines)
 
     def __repr__(self) -> str:
         return f"<Restorer: {'; '.join(str(self).splitlines())}>"
@@ -249,18 +277,25 @@ def neumann_networks(
     clean = np.asarray(measured(op, signals))
     off = as_real(y) - as_real(clean)
     noise = float(np.linalg.norm(off) / max(np.linalg.norm(as_real(y)), np.finfo(np.float64).tiny))
+    warnings = []
     if noise > _LOUD:
-        warn(f"y: the measurements differ from op(signals) by {noise:.2g} times their size; are units and order right?")
-    scale = float(np.sqrt(np.mean(np.square(signals[train], dtype=np.float64))))
+        apart = f"the measurements differ from op(signals) by {noise:.2g} times their size"
+        warnings = [f"y: {apart}; are units and order right?"]
+        warn(warnings[0])
+    mean, offset = signals[train].mean(axis=0, dtype=np.float64), (0.0, 0.0)
+    if np.linalg.norm(mean) > _FAR * np.linalg.norm(signals[train].std(axis=0, dtype=np.float64)) > 0:
+        offset = mean.astype(signals.dtype), np.asarray(measured(op, mean.astype(signals.dtype)[None]))[0]
+    scale = float(np.sqrt(np.mean(np.square(signals[train] - offset[0], dtype=np.float64))))
     gram = Gram(op)
-    pairs = _pulled(gram, op, jnp.asarray(y[train])) / scale, signals[train] / scale
+    pairs = _pulled(gram, op, jnp.asarray(y[train] - offset[1])) / scale, (signals[train] - offset[0]) / scale
     problem = RestorationLoss(gram, pairs, min(_BATCH, len(train)))
     start = Unrolled(network, np.log(_RATES[form], dtype=signals.dtype), form, int(blocks))
     solver = optimizer(_adam, learning_rate=learning_rate, steps=max(int(steps), 1), weight_decay=_DECAY)
     training = loop.run(problem, start, solver, steps=steps, stop=None, key=run_key)
 
     wiener = Wiener(signals[train], clean[train], float(np.mean(off[train] ** 2)))
-    found = Restorer(op, gram, scale, training, wiener, noise, test, np.inf, np.inf)
+    trivial = float(np.linalg.norm(mean - signals[test]) / np.linalg.norm(signals[test]))
+    found = Restorer(op, gram, scale, training, wiener, noise, test, np.inf, np.inf, trivial, offset, tuple(warnings))
     errors = [float(np.linalg.norm(f(y[test]) - signals[test])) for f in (found, wiener)]
     error, wiener_error = np.nan_to_num(errors, nan=np.inf) / float(np.linalg.norm(signals[test]))
     return dataclasses.replace(found, error=float(error), wiener_error=float(wiener_error))

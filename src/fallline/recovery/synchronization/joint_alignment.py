@@ -31,6 +31,7 @@ is for large n. Measured, 200 items need 1.5 times the limit.
 Departures: the paper takes the best approximation of L of rank m, which has one eigenvector of each frequency where the
 signal stands out. The column is multiplied by n, since otherwise the first points are nearly uniform. The paper has one
 run. With images of digits one in three ended in a lesser maximum, so that here the likeliest answer of four counts.
+Where pairs link only near items, whole stretches end up shifted; so groups of items are shifted last (`group_shifts`).
 
 Use it for shifts of signals and images, turns by a multiple of 360°/m, or a place on a grid. The scores may come from
 any law of errors, or from the data, such as a cross-correlation. For angles without a grid, use
@@ -51,9 +52,12 @@ from jaxtyping import Array, Complex, Float, Int
 
 from ...core.compiling import QuickProgram
 from ...core.errors import check_count, check_positive
+from ...core.result import Quality, Result
 from ...core.setup import check_key
 from ...core.status import Ending, Status
+from ...parts.endings import ended
 from ...parts.prox import RowSimplex
+from .group_shifts import Level, shift_groups
 from .pair_scores import PairScores, as_scores, transformed
 from .pairs import check_connected, leading_vector
 from .projected_power import check_ending, iterate
@@ -67,26 +71,39 @@ _WEAKEST = 1e-3  # σ_m is at least this part of σ_1
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class Aligned:
-    """What `joint_alignment` found.
+class Aligned(Result):
+    """What `joint_alignment` found, a `Result`.
 
     **Fields:**
     - `x`: the labels, integers of shape (n,), relative to the first item, whose label is 0.
     - `agreement`: the share of the pairs whose most likely difference is that of x.
-    - `doubts`: for each item the probability that its label is another one if those of the others are right, from 0 to
-      1. It follows from the law of errors, which is estimated from the answer if it is not given.
+    - `doubts`: for each item the probability that its label is another one, alone or with a group of items that is
+      shifted as a whole, if those of the others are right. It follows from the law of errors, which is estimated from
+      the answer if it is not given.
     - `status`: how the run ended. "converged" only if fewer than half a label is expected to be wrong, and random pairs
       would hardly ever fit as well: two or three items have too few pairs for that.
+    - `baseline`: the agreement of random labels, 1/m.
     """
 
     x: Int[np.ndarray, " n"]
     agreement: float
     doubts: Float[np.ndarray, " n"]
     status: Status
+    baseline: float = math.nan
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def success(self) -> bool:
+        """Whether the labels are beyond doubt, which is tested at the step limit too."""
+        return self.status.ending in (Ending.CONVERGED, Ending.STEP_LIMIT)
+
+    @property
+    def quality(self) -> Quality:
+        return Quality("agreement", self.agreement, self.baseline, "random labels", higher_is_better=True)
 
     def __str__(self) -> str:
         wrong = f"{np.sum(self.doubts):.2g} of {len(self.x)} labels are expected to be wrong"
-        return f"{self.status}\n{self.agreement:.0%} of the pairs agree\n{wrong}"
+        return self.summary(str(self.status), f"{self.agreement:.0%} of the pairs agree", wrong)
 
 
 def joint_alignment(
@@ -130,33 +147,34 @@ def joint_alignment(
     check_connected("first and second", i, j, n)
     rng = np.random.default_rng(np.asarray(jax.random.key_data(check_key(key, "joint_alignment"))).tolist())
 
-    matrix, size = transformed(i, j, scores, n)
+    matrix, _ = transformed(i, j, scores, n)
     draw = rng.standard_normal((2, m // 2, n))
     random = (draw[0] + 1j * draw[1]).astype(jax.dtypes.canonicalize_dtype(complex))
     items = rng.permutation(n)[:starts].astype(np.int32)
     values, vectors = _spectra(matrix, random)
     weakest = max(float(np.min(values)), _WEAKEST * float(np.max(values)))
     scaled = eqx.tree_at(lambda matrix: matrix.mu, matrix, np.asarray(step_size / weakest, matrix.mu.dtype))
-    best = -math.inf, *(None,) * 3
+    best = -math.inf, None, None
     for item in items:
         run = iterate(scaled, RowSimplex().project, n * _column(scaled, values, vectors, item), 0.0, 0.0, steps)
         x, votes = (np.asarray(a) for a in _votes(matrix, run.x))
         likelihood = float(np.sum(votes[np.arange(n), x], dtype=np.float64))
         if likelihood > best[0]:
-            best = likelihood, run, x, votes
-    _, run, x, votes = best
-    assert run is not None and x is not None and votes is not None
+            best = likelihood, run, x
+    _, run, x = best
+    assert run is not None and x is not None
+    x, levels = shift_groups(i, j, scores, x, rng)
     own = scores[np.arange(pairs), (x[i] - x[j]) % m]
     factor = 1.0 if noise is not None else _sharpness(scores, own, n)
-    doubts = _doubts(factor * size * votes.astype(np.float64), x)
+    doubts = np.max([_doubts(level, factor) for level in levels], axis=0)
     wrong, cause = float(np.sum(doubts)), ""
     ending = Ending.CONVERGED if run.settled else Ending.STEP_LIMIT
     if wrong > _SURE:
         ending, cause = Ending.POOR_FIT, f"{wrong:.2g} of {n} labels are expected to be wrong"
     elif (chance := _chance(factor * scores, factor * own, n)) > _CHANCE:
         ending, cause = Ending.UNCERTIFIED, f"random pairs may fit as well, with a chance of up to {chance:.2g}"
-    status = Status(np.int32(ending), np.int32(run.steps), np.int32(-1), solver="joint_alignment", cause=cause)
-    return Aligned((x - x[0]) % m, float(np.mean(own >= scores.max(axis=1))), doubts, status)
+    status = ended("joint_alignment", ending, run.steps, cause)
+    return Aligned((x - x[0]) % m, float(np.mean(own >= scores.max(axis=1))), doubts, status, 1 / m)
 
 
 def _spectrum(matrix: PairScores, first: Complex[Array, "frequencies n"]) -> tuple[Array, Array]:
@@ -208,10 +226,9 @@ def _chance(scores: Float[np.ndarray, "pairs m"], own: Float[np.ndarray, " pairs
     return math.exp(min((items - 1) * math.log(scores.shape[1]) - evidence, 0))
 
 
-def _doubts(votes: Float[np.ndarray, "n m"], x: Int[np.ndarray, " n"]) -> Float[np.ndarray, " n"]:
-    """The probability of all labels but x, from log-likelihoods."""
-    likely = np.exp(votes - votes.max(axis=1, keepdims=True))
-    own = np.arange(len(x)), x
-    rest = likely.copy()
-    rest[own] = 0
-    return rest.sum(axis=1) / likely.sum(axis=1)
+def _doubts(level: Level, factor: float) -> Float[np.ndarray, " n"]:
+    """For each item the probability that its group is shifted; of a group with most items, the others count as such."""
+    group, gains = level
+    odds = np.sum(np.exp(factor * np.minimum(gains[:, 1:], 0)), axis=1)
+    doubts, is_most = odds / (1 + odds), 2 * np.bincount(group) > len(group)
+    return np.where(is_most[group], 0, np.maximum(doubts[group], np.max(doubts[is_most], initial=0)))

@@ -12,7 +12,7 @@ from jaxtyping import Array, Complex, Float, Int
 
 from ...core import trees
 from ...core.errors import InputError, check_count
-from ...core.inputs import as_floats
+from ...core.inputs import as_float64, as_floats
 from ..operators import as_indices, as_plain
 from ..operators.entries import Entries
 from .pairs import Rows
@@ -78,7 +78,7 @@ def as_scores(
     if np.any(i == j):
         raise InputError("second", f"the pair ({i[i == j][0]}, {i[i == j][0]})", "two different items")
     if given.ndim == 2:
-        scores = np.asarray(as_floats("differences", given, "real scores of shape (pairs, m)", ndim=2), np.float64)
+        scores = as_float64("differences", given, "real scores of shape (pairs, m)", ndim=2)
         if scores.shape[1] < 2 or labels not in (None, scores.shape[1]):
             raise InputError("labels", labels, f"the number of scores of a pair, {scores.shape[1]}, and at least 2")
         if noise is not None:
@@ -94,7 +94,7 @@ def as_scores(
     scores[turned] = np.roll(scores[turned, ::-1], 1, axis=1)  # the difference d of (i, j) is −d of (j, i)
     low, high = np.minimum(i, j), np.maximum(i, j)
     _, once, which = np.unique(
-        low * (int(high.max()) + 1) + high.astype(np.int64), return_index=True, return_inverse=True
+        low.astype(np.int64) * (int(high.max()) + 1) + high, return_index=True, return_inverse=True
     )
     apart = np.flatnonzero(np.any(scores != scores[once][which], axis=1))
     if len(apart):

@@ -53,8 +53,10 @@ from jaxtyping import Array, Float, Inexact
 from ...core import trees
 from ...core.compiling import QuickProgram
 from ...core.errors import InputError, check_choice, check_nonnegative
+from ...core.result import Quality, Result
 from ...core.setup import check_key
 from ...core.status import Ending, Status
+from ...parts.endings import ended
 from ...parts.linalg import leading_eigenpairs
 from .dual import dual_bound
 from .groups import GROUPS, nearest_orthogonal
@@ -69,8 +71,8 @@ _PROVED = 1e-6  # the relative distance from the upper bound that counts as none
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class Synchronized:
-    """What `phase_synchronization` found.
+class Synchronized(Result):
+    """What `phase_synchronization` found, a `Result`.
 
     **Fields:**
     - `x`: the phases as complex numbers of shape (n,), signs of shape (n,), or matrices of shape (n, d, d); relative to
@@ -91,11 +93,16 @@ class Synchronized:
     gap: float
     dual: float
     status: Status
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def quality(self) -> Quality:
+        return Quality("agreement", self.agreement, 0.0, "a random answer", higher_is_better=True)
 
     def __str__(self) -> str:
         about = "no pair checks another" if math.isnan(self.noise) else f"noise {self.noise:.2g} (random pairs: 0.5)"
         best = "no other answer fits better" if self.gap <= _PROVED else f"another may fit up to {self.gap:.2g} better"
-        return f"{self.status}\nagreement of the pairs {self.agreement:.2g}, {about}\n{best}"
+        return self.summary(str(self.status), f"agreement of the pairs {self.agreement:.2g}, {about}", best)
 
 
 def phase_synchronization(
@@ -156,7 +163,7 @@ def phase_synchronization(
         ending, cause = Ending.POOR_FIT, f"the pairs agree hardly better than random ones, noise {noise:.2g}"
     elif gap > _PROVED:
         ending = Ending.UNCERTIFIED if run.settled else Ending.STEP_LIMIT
-    status = Status(np.int32(ending), np.int32(taken), np.int32(-1), solver="phase_synchronization", cause=cause)
+    status = ended("phase_synchronization", ending, taken, cause)
     turned = np.asarray(x) @ np.asarray(x[0]).conj().T
     answer = turned[:, 0, 0] if d == 1 else turned
     return Synchronized(answer, agreement, noise, found.scale * value, gap, found.scale * dual, status)

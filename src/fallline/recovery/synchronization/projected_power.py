@@ -38,6 +38,9 @@ from jaxtyping import Array, Bool, Float, Int
 from ...core import trees
 from ...core.errors import InputError, check_count, check_nonnegative, guard, is_traced
 from ...core.inputs import as_floats
+from ...core.result import Quality, Result
+from ...core.status import Status
+from ...parts.endings import converged_if
 from .pairs import Rows
 
 __all__ = ["PowerRun", "check_ending", "iterate", "projected_power"]
@@ -48,23 +51,39 @@ _MOST_STEPS = 2**31 - 1
 Map = Callable[[Array], Array]
 
 
-class PowerRun(eqx.Module):
-    """What `projected_power` returns.
+class PowerRun(eqx.Module, Result):
+    """What `projected_power` returns, a `Result`.
 
     **Fields:** `x`, the last point; `steps`; `change`, the length of the last step relative to that of `x`; `settled`,
-    whether that is below the tolerance.
+    whether that is below the tolerance; `values`, xᴴAx at the start and at `x`.
     """
 
     x: Array
     steps: Int[Array, ""]
     change: Float[Array, ""]
     settled: Bool[Array, ""]
+    values: Any = None
+
+    @property
+    def status(self) -> Status:
+        return converged_if("projected_power", self.settled, self.steps)
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        return ()
+
+    @property
+    def quality(self) -> Quality | None:
+        if self.values is None or is_traced(self.values) or np.ndim(self.steps):
+            return None
+        return Quality("value", float(self.values[1]), float(self.values[0]), "the start", higher_is_better=True)
 
     def __str__(self) -> str:
         if isinstance(self.steps, jax.core.Tracer) or np.ndim(self.steps):
             return repr(self)
         ending = "settled" if self.settled else "not settled"
-        return f"{ending} at step {int(self.steps)}, which changed x by {float(self.change):.1e} of its length"
+        change = f"which changed x by {float(self.change):.1e} of its length"
+        return self.summary(f"{ending} at step {int(self.steps)}, {change}")
 
 
 def projected_power(
@@ -138,4 +157,6 @@ def _run(product: Map, project: Map, x0: Array, shift: Array, tolerance: Array, 
     start = PowerRun(
         project(x0).astype(x0.dtype), jnp.int32(0), jnp.asarray(jnp.inf, tolerance.dtype), jnp.bool_(False)
     )
-    return jax.lax.while_loop(goes_on, step, start)
+    run = jax.lax.while_loop(goes_on, step, start)
+    values = jax.lax.map(lambda x: jnp.real(jnp.vdot(x, product(x))), jnp.stack([start.x, run.x]))
+    return PowerRun(run.x, run.steps, run.change, run.settled, values)
