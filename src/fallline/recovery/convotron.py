@@ -55,6 +55,7 @@ from ..core.solver import GRADIENT, MINIBATCH, Solver, State
 from ..core.stopping import StoppingRule
 from ..parts.averaging import Averaged
 from .recover import Recovered, judged
+from .trivial import BesideMean, beside_mean
 
 __all__ = ["OneFilter", "convotron", "filter_from_moments", "patch_indices"]
 
@@ -175,6 +176,11 @@ class OneFilter(EmpiricalRisk):
         size = jnp.linalg.norm(y / unit)
         return jnp.linalg.norm((self.predict(x, patches) - y) / unit) / jnp.where(size > 0, size, 1)
 
+    def beside_mean(self, x: Float[Array, ...]) -> BesideMean:
+        """The misfit beside that of the mean of y."""
+        patches, _, y = self.data
+        return beside_mean(self.predict(x, patches) - y, jnp.asarray(y))
+
 
 class ConvotronState(State):
     """`pull`: the direction at `x`, from all examples; None with minibatches."""
@@ -246,7 +252,7 @@ def convotron(
     **Arguments:**
     - `X`, `y`, `filter_shape`, `stride`, `patches`, `first_alone`, `leak`, `batch_size`: see `OneFilter`.
     - `step_size`: a share of 2k/((1 + α) λ_max(P)): 1 by default, 0.1 with minibatches.
-    - `noise`: the largest relative misfit, ‖f(X) − y‖ / ‖y‖, with which a run counts as converged.
+    - `noise`: the largest relative misfit, ‖f(X) − y‖ / ‖y‖, with which a run counts as converged; see `recover`.
     - `steps`: the most steps; `key`: for minibatches.
 
     **Returns:** the `Solution`, with its `misfit`; `x` is the filter.

@@ -23,6 +23,7 @@ from ..core.problem import Problem
 from .losses import Absolute, Loss, Squared, as_loss, modulus, times
 from .operators import Operator, as_operator
 from .structures import PSD, Structure, TwoFactors, Vector, as_structure
+from .trivial import BesideMean, beside_mean
 
 __all__ = ["Recovery", "check_problem"]
 
@@ -136,14 +137,25 @@ class Recovery(Problem):
 
         For intensities it compares magnitudes. A loss for outliers leaves these out of both norms.
         """
-        u, y = self.structure.measure(self.op, x), jnp.asarray(self.y)
-        if self.loss.phaseless:
-            u, y = modulus(u), jnp.sqrt(y)
-        off, kept = u - y, self.loss.trusted(u - y)
+        off, y, kept = self._compared(x)
         largest = jnp.max(jnp.abs(y))  # prevents overflow in float32 for data in extreme units
         off, y = (jnp.linalg.norm(jnp.where(kept, a / largest, 0).reshape(-1)) for a in (off, y))
         found = jnp.where(y > 0, off / jnp.where(y > 0, y, 1), 1)  # 1 if only zeros are left to compare
         return jnp.where(jnp.isfinite(found), found, jnp.inf)
+
+    def beside_mean(self, x: PyTree) -> BesideMean:
+        """The misfit beside that of the mean of the data; of the entries of a matrix, beside its columns' means."""
+        off, y, kept = self._compared(x)
+        columns = self.op.column_numbers
+        groups = () if columns is None else (columns, self.op.shape[1])
+        return beside_mean(off, y, kept & (self.rho > 0), *groups)
+
+    def _compared(self, x: PyTree) -> tuple[Array, Array, Any]:
+        """Residuals, data, and which of them are no outliers."""
+        u, y = self.structure.measure(self.op, x), jnp.asarray(self.y)
+        if self.loss.phaseless:
+            u, y = modulus(u), jnp.sqrt(y)
+        return u - y, y, self.loss.trusted(u - y)
 
     @property
     def scale(self) -> Any:

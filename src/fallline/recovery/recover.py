@@ -17,36 +17,64 @@ from ..core import loop, trees
 from ..core.errors import InputError, check_positive, is_traced
 from ..core.inputs import as_arrays
 from ..core.optimizer import optimizer
+from ..core.result import Quality, Result
 from ..core.setup import check_key
 from ..core.solution import Solution
 from ..core.solver import Solver
 from ..core.status import Ending
 from ..core.stopping import StoppingRule, gradient_norm
+from ..parts.endings import flag
 from . import starts
 from .losses import Loss
+from .operators import as_operator
 from .problem import Recovery
 from .structures import PSD, Structure, TwoFactors, Vector
+from .whitening import with_even_columns
 
 __all__ = ["Recovered", "begin", "default_solver", "default_stop", "judged", "recover", "run"]
 
 _START = 2**31  # folded into the key for the start; steps have smaller numbers
 _TOLERANCE = 1e-8  # for the norm of the gradient, relative to the size of the signal
+_VARIATION = 2.5  # times `noise` is the largest misfit relative to the variation of the data around their mean
+_PERFECT, _FLAT = 1e-4, 1e-6  # a run that ended early is a success with such a share of the variation, or gradient
+_EARLY = np.array([Ending.STEP_LIMIT, Ending.BUDGET, Ending.STALLED, Ending.INTERRUPTED])
 _ROUNDING = 8  # times the machine epsilon is the smallest tolerance; gradients were seen to fall below 5 times
 
 
-class Recovered(Solution):
+class Recovered(Solution, Result):
     """The `Solution` of a recovery.
 
-    **Fields:** `misfit` — the relative error of the fit, ‖A(x) − y‖ / ‖y‖; see `Recovery.misfit`.
+    **Fields:** `misfit` — the relative error of the fit, ‖A(x) − y‖ / ‖y‖; see `Recovery.misfit`. `baseline` — that of
+    the mean of the data. `is_final` — whether the answer explains the data and further steps would not change it: then
+    the run is a success at its step limit too. `doubts` — the warnings about the data.
     """
 
     misfit: Any = None
+    baseline: Any = 1.0
+    is_final: Any = False
+    doubts: tuple[str, ...] = eqx.field(static=True, default=())
+
+    @property
+    def success(self) -> Any:
+        is_early = (self.status.code[..., None] == _EARLY).any(axis=-1)
+        return flag(self.status.converged | (is_early & self.is_final))
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        return self.doubts
+
+    @property
+    def quality(self) -> Quality | None:
+        if self.misfit is None or is_traced(self.misfit) or np.ndim(self.misfit):
+            return None
+        return Quality("relative misfit", float(self.misfit), float(self.baseline), "the mean")
 
     def __str__(self) -> str:
         status, *rest = super().__str__().splitlines()
-        if not isinstance(self.misfit, jax.core.Tracer) and np.ndim(self.misfit) == 0:
-            rest.insert(0, f"relative misfit {float(self.misfit):.2g}")
-        return "\n".join([status, *rest])
+        if self.quality is None:
+            return "\n".join([status, *rest])
+        rest = [line for line in rest if not line.startswith(("success: ", "warning: "))]
+        return self.summary(status, f"relative misfit {float(self.misfit):.2g}", *rest)
 
 
 def recover(
@@ -74,9 +102,11 @@ def recover(
       `"spectral"`, `"signs"` for low rank; `"random"`), a function `(problem, key) -> x0`, or a point.
       `"auto"` is `"optimal"` for intensities, `"spectral"` for low rank, else `"random"`.
     - `solver`: any solver; by default gradient descent with the step size of the loss's paper. Step sizes do not depend
-      on the units of the data.
+      on the units of the data. With the default solver, start and rule, a real matrix with uneven or correlated
+      columns is made orthogonal first; `x` is in the units that were given, history and state are not.
     - `noise`: the largest relative misfit, ‖A(x) − y‖ / ‖y‖, with which a run counts as converged. Above it the answer
-      does not explain the data, and the status is "poor fit".
+      does not explain the data, and the status is "poor fit". So it is where the misfit is above 2.5 times `noise`
+      relative to that of the mean of the data, for a matrix of the means of its columns.
     - `stop`: a stopping rule; `"auto"` stops at a gradient norm of 1e-8 times the size of the signal (1e-6 in float32,
       because of rounding).
     - `key`: for the start and for random solvers.
@@ -97,10 +127,16 @@ def recover(
             if given is not None and not (isinstance(given, str) and given == "auto"):
                 raise InputError(name, type(given).__name__, "none with a prior; `plug_and_play` has its settings")
         return plug_and_play(op, y, prior, noise=noise, steps=steps)
-    problem = Recovery(op, y, structure, loss)
-    drawn = check_key(key, "the start")
-    chosen = default_solver(problem) if solver is None else solver
-    return run(problem, begin(problem, init, drawn), chosen, noise=noise, steps=steps, stop=stop, key=drawn, **options)
+
+    def solve(op: Any) -> Recovered:
+        problem, drawn = Recovery(op, y, structure, loss), check_key(key, "the start")
+        chosen, x0 = default_solver(problem) if solver is None else solver, begin(problem, init, drawn)
+        return run(problem, x0, chosen, noise=noise, steps=steps, stop=stop, key=drawn, **options)
+
+    is_vector = structure is None or type(structure) is Vector
+    if is_vector and solver is None and isinstance(init, str) and isinstance(stop, str):
+        return with_even_columns(as_operator(op), solve, options)
+    return solve(op)
 
 
 def run(
@@ -124,21 +160,35 @@ def run(
 
 
 def judged(problem: Any, solution: Solution, noise: float) -> Recovered:
-    """The solution with `problem.misfit` of its point. If that is above `noise`, the status becomes "poor fit"."""
-    misfit, status = _misfit(problem, solution.x), solution.status
-    poor = status.converged & (misfit > noise)
+    """The solution with `problem.misfit` of its point, and `problem.beside_mean` if it has that.
+
+    If they are above what `noise` allows, the status becomes "poor fit".
+    """
+    (misfit, baseline, share, size), status = _misfits(problem, solution.x), solution.status
+    if not is_traced(misfit):
+        baseline, share, size = map(np.asarray, (baseline, share, size))
+    is_poor = (misfit > noise) | (share > _VARIATION * noise)
+    poor = status.converged & is_poor
     if is_traced(poor):
         status = eqx.tree_at(lambda s: s.code, status, jnp.where(poor, int(Ending.POOR_FIT), status.code))
     elif poor:
         cause = f"relative misfit {float(misfit):.2g}, above noise={noise:g}"
+        if not misfit > noise:
+            cause = f"the misfit is {float(share):.2g} of that of the mean, above {_VARIATION:g} times noise={noise:g}"
         status = type(status)(np.int32(Ending.POOR_FIT), status.step, status.test, status.tests, status.solver, cause)
-    fields: dict[str, Any] = {**vars(solution), "status": status, "misfit": misfit}
-    return Recovered(**fields)
+    is_final = share <= _PERFECT
+    if isinstance(problem, Recovery) and solution.gradient_norm is not None:  # its gradient is in the units of x
+        is_final = is_final | (solution.gradient_norm <= _FLAT * size)
+    fields: dict[str, Any] = {**vars(solution), "status": status, "misfit": misfit, "baseline": baseline}
+    return Recovered(**{**fields, "is_final": is_final & ~is_poor})
 
 
 @eqx.filter_jit
-def _misfit(problem: Any, x: PyTree) -> Array:
-    return problem.misfit(x)
+def _misfits(problem: Any, x: PyTree) -> tuple[Array, ...]:
+    """The misfit, that of the mean, the first over the second, and the norm of the point."""
+    misfit = problem.misfit(x)
+    beside = problem.beside_mean(x) if hasattr(problem, "beside_mean") else (jnp.ones_like(misfit), misfit)
+    return misfit, *beside, trees.norm(x)
 
 
 def begin(problem: Recovery, init: Any, key: Array) -> PyTree:

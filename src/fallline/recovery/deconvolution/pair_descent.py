@@ -14,6 +14,7 @@ from ...core.problem import Problem
 from ...core.solver import GRADIENT, Solver, State, evaluate
 from ...core.stopping import StoppingRule
 from ..losses import modulus, square, times
+from ..trivial import BesideMean, beside_mean
 from .bilinear import Convolutions, Pair, by_source, sizes
 
 __all__ = ["PairDescent", "PairFit", "PairSubgradient"]
@@ -76,6 +77,13 @@ class PairFit(Problem):
         kept = bright & (off <= 5 * jnp.nanmedian(jnp.where(bright, off, jnp.nan)))
         off, size = (jnp.linalg.norm(jnp.where(kept, a, 0).reshape(-1)) for a in (off, modulus(y)))
         return jnp.where(jnp.isfinite(off) & (size > 0), off / jnp.where(size > 0, size, 1), jnp.inf)
+
+    def beside_mean(self, x: Pair) -> BesideMean:
+        """The misfit beside that of the mean of the data; with `robust` of those that are no outliers."""
+        y = self.op.field(self.spectra)
+        off = modulus(self.op.mv(x) - y) if self.robust else 0 * modulus(y)
+        baseline = beside_mean(off, y, off <= 5 * jnp.quantile(off, 0.75) if self.robust else True).baseline
+        return BesideMean(baseline, self.misfit(x) / baseline)
 
 
 def scaled(op: Convolutions, x: Pair, gradient: Pair) -> tuple[Pair, Float[Array, ""]]:

@@ -47,6 +47,7 @@ from ...core.tracing.program import Program, trace
 from ...parts.linalg import conjugate_gradient, leading_eigenvector
 from ..operators import Operator, as_operator, on_host
 from ..recover import Recovered, judged
+from ..trivial import BesideMean, beside_mean
 
 __all__ = ["plug_and_play"]
 
@@ -81,6 +82,10 @@ class Measured(Problem):
     def misfit(self, x: Array) -> Float[Array, ""]:
         """‖Ax − y‖ / ‖y‖."""
         return trees.norm(self.op.mv(x) - self.y) / trees.norm(self.y)
+
+    def beside_mean(self, x: Array) -> BesideMean:
+        """The misfit beside that of the mean of y."""
+        return beside_mean(self.op.mv(x) - self.y, self.y)
 
 
 class PlugAndPlayState(State):
@@ -174,7 +179,7 @@ def plug_and_play(
       that the denoiser removes.
     - `tolerance`: the run ends where the steps still to come are about this times ‖x‖ in all, judging by how fast they
       shrink; `steps`: the most steps.
-    - `noise`: the largest relative misfit, ‖Ax − y‖ / ‖y‖, with which a run counts as converged.
+    - `noise`: the largest relative misfit, ‖Ax − y‖ / ‖y‖, with which a run counts as converged; see `recover`.
 
     **Returns:** the `Solution`, with its `misfit`; `x` is the signal.
 

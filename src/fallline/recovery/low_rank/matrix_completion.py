@@ -66,6 +66,7 @@ from ..problem import Recovery
 from ..recover import Recovered, begin, run
 from ..starts import spectral
 from ..structures import PSD, Factors, TwoFactors, degrees_of_freedom
+from .column_units import in_units, large_columns, warn_of_units
 from .completion_least_squares import completion_least_squares
 from .scaled_gradient import scaled_gradient
 from .singular_value_projection import singular_value_projection
@@ -83,6 +84,7 @@ METHODS = (
 
 _TWO_FACTORS = ("alternating_least_squares", "singular_value_projection")
 _ENOUGH, _ENOUGH_TO_PROJECT = 4.0, 10.0  # entries for each degree of freedom, measured as described above
+_FAR = 3.0  # standard deviations from 0, from which on the mean of the entries is one large singular value
 _HEAVY = 2.0  # times the average number of entries: rows and columns with more are left out of the start
 
 
@@ -142,7 +144,7 @@ def matrix_completion(
     shape: tuple[int, int],
     rank: int,
     *,
-    method: str | Solver = "gradient",
+    method: str | Solver = "auto",
     psd: bool = False,
     step_size: float | None = None,
     balance: float = 0.5,
@@ -153,6 +155,7 @@ def matrix_completion(
     noise: float = 0.1,
     stop: StoppingRule | None | str = "auto",
     key: Array | int = 0,
+    standardize: bool = False,
     **options: Any,
 ) -> Recovered:
     """Complete a matrix of low rank from some of its entries.
@@ -160,7 +163,8 @@ def matrix_completion(
     **Arguments:**
     - `rows`, `columns`, `values`: the known entries, each once, of a matrix of this `shape`; see `observed`.
     - `rank`: the rank of the completed matrix.
-    - `method`: one of `METHODS`, or any solver for the problem.
+    - `method`: one of `METHODS`, or any solver for the problem. `"auto"` is gradient descent, but alternating least
+      squares where the columns are uneven or far from 0, so that the singular values differ much.
     - `psd`: whether the matrix is positive semidefinite, X Xᵀ. Entries of one triangle are enough.
     - `step_size`: η, which does not depend on the units of the data; each method has its default.
     - `balance`: λ of the penalty on LᵀL − RᵀR, for the two gradient methods on `Factors`.
@@ -169,6 +173,8 @@ def matrix_completion(
     - `init`: `"spectral"`, `"random"` (at the data's scale), a function `(problem, key) -> x0`, or a point. `"auto"` is
       random for alternating least squares, else spectral.
     - `noise`, `steps`, `stop`, `key`, `options`: as for `recover`; the misfit is that of the known entries.
+    - `standardize`: whether each column is divided by its mean absolute entry, so that all count alike in the fit and
+      its misfit. `x` is in the units that were given. Not with `psd`, nor with a point as `init`.
 
     **Returns:** the `Solution`, with its `misfit`; `x` is `Factors(L, R)`, with `psd` X.
 
@@ -180,19 +186,49 @@ def matrix_completion(
     """
     known = isinstance(method, str)
     if known:
-        check_choice("method", method, METHODS)
+        check_choice("method", method, ("auto", *METHODS))
     check_nonnegative("ridge", ridge)
     check_flag("psd", psd)
     if psd and known and method in _TWO_FACTORS:
         raise InputError("psd", True, f"False with {method}, whose point is two factors")
+    check_flag("standardize", standardize)
+    if standardize and (psd or not (isinstance(init, str) or callable(init))):
+        raise InputError("standardize", True, "False with psd=True, and with a point as `init`")
     exact = known and method in (*_TWO_FACTORS, "scaled_gradient")
     problem = completion_problem(rows, columns, values, shape, rank, psd=psd, balance=0.0 if exact else balance)
+    sizes = _column_sizes(problem)
+    units = np.where(sizes > 0, sizes, 1)
+    if standardize:
+        y = np.asarray(problem.y)
+        problem = Recovery(
+            problem.op, (y / units[np.asarray(problem.op.column_numbers)]).astype(y.dtype), problem.structure
+        )
+    if known and method == "auto":
+        has_defaults = not psd and step_size is None and isinstance(init, str) and isinstance(stop, str)
+        method = "alternating_least_squares" if has_defaults and _is_ill_conditioned(problem, sizes) else "gradient"
+        if method != "gradient":
+            problem = eqx.tree_at(lambda p: p.structure.balance, problem, 0.0)
     drawn = check_key(key, "the start")
     if isinstance(init, str) and init == "auto":
         init = "random" if known and method == "alternating_least_squares" else "spectral"
     x0 = begin(problem, trimmed_spectral if isinstance(init, str) and init == "spectral" else init, drawn)
     solver = _solver(method, problem, x0, step_size, ridge, incoherence) if isinstance(method, str) else method
-    return run(problem, x0, solver, noise=noise, steps=steps, stop=stop, key=drawn, **options)
+    found = run(problem, x0, solver, noise=noise, steps=steps, stop=stop, key=drawn, **options)
+    return in_units(found, units) if standardize else found if psd else warn_of_units("values", found, sizes)
+
+
+def _column_sizes(problem: Recovery) -> Float[np.ndarray, " n2"]:
+    """The mean absolute entry of each column."""
+    columns, count = np.asarray(problem.op.column_numbers), problem.op.shape[1]
+    return np.bincount(columns, np.abs(np.asarray(problem.y)), count) / np.maximum(np.bincount(columns, None, count), 1)
+
+
+def _is_ill_conditioned(problem: Recovery, sizes: Float[np.ndarray, " n2"]) -> bool:
+    """Whether units or a mean make one singular value large, and all rows have the entries for least squares."""
+    assert isinstance(problem.op, Entries) and isinstance(problem.structure, TwoFactors)
+    y, rank = np.asarray(problem.y, np.float64), problem.structure.rank
+    is_uneven = len(large_columns(sizes)) > 0 or abs(y.mean()) > _FAR * y.std()
+    return bool(rank > 1 and is_uneven and min(int(d.min()) for d in _degrees(problem.op)) >= rank)
 
 
 def _solver(

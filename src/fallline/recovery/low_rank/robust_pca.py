@@ -56,7 +56,7 @@ import numpy as np
 from jaxtyping import Array, Bool, Float
 
 from ...core import trees
-from ...core.errors import InputError, check_positive, is_traced
+from ...core.errors import InputError, check_flag, check_positive, is_traced
 from ...core.inputs import as_floats, check_numbers
 from ...core.problem import Problem
 from ...core.setup import check_key
@@ -69,10 +69,12 @@ from ..operators import Operator, as_plain
 from ..problem import Recovery
 from ..recover import Recovered, begin, run
 from ..structures import Factors, TwoFactors
+from .column_units import in_units, warn_of_units
 
 __all__ = ["ObservedMatrix", "RobustPCA", "Trimmed", "robust_pca", "robust_pca_start", "trim", "trimmed_gradient"]
 
 _BALANCE = 1.0  # ⅛ ‖UᵀU − VᵀV‖²
+_SAMPLED = 256  # rows that tell the size of a column
 _TIES = 2  # if ties make T keep more than so many times its share of a row or column, they do not count as errors
 _ROUNDING = 1e-6  # so that ⌈0.1 · 300⌉ is 30 in spite of rounding errors
 
@@ -162,6 +164,10 @@ class ObservedMatrix(Operator):
     @property
     def dtype(self) -> Any:
         return jnp.float32 if self.observed is None else self.observed.dtype
+
+    @property
+    def column_numbers(self) -> Any:
+        return np.arange(self.matrix[1], dtype=np.int32)
 
     def mv(self, x: Array) -> Array:
         return x if self.observed is None else self.observed * x
@@ -310,6 +316,7 @@ def robust_pca(
     steps: int = 1000,
     stop: StoppingRule | None | str = "auto",
     key: Array | int = 0,
+    standardize: bool = False,
     **options: Any,
 ) -> Recovered:
     """Find a low-rank matrix although some entries of the data are grossly wrong (Yi et al. 2016).
@@ -319,6 +326,8 @@ def robust_pca(
       column may be wrong.
     - `step_size`, `incoherence`: see `trimmed_gradient`.
     - `noise`, `steps`, `stop`, `key`, `options`: as for `recover`; the misfit leaves out the entries with errors.
+    - `standardize`: whether each column is divided by its median absolute entry, so that errors are told from true
+      entries in all of them alike. `x` is in the units that were given.
 
     **Returns:** the `Solution`, with its `misfit`. `x` is `Factors(U, V)`, and the matrix is `x.left @ x.right.T`.
     `RobustPCA(y, rank, alpha).parts(x)` gives the matrix and the errors.
@@ -326,7 +335,18 @@ def robust_pca(
     **Raises:** `InputError` where an argument cannot be used.
     """
     problem = RobustPCA(y, rank, alpha, gamma=gamma, observed=observed)
+    check_flag("standardize", standardize)
+    sizes = np.zeros(problem.op.shape[1])
+    if not is_traced(problem.y):
+        entries = np.abs(np.asarray(problem.y)[:: -(-len(problem.y) // _SAMPLED)])
+        sizes = np.ma.median(np.ma.masked_equal(entries, 0), axis=0).filled(0)
+    elif standardize:
+        raise InputError("standardize", True, "False inside jit")
+    units = np.where(sizes > 0, sizes, 1).astype(problem.y.dtype)
+    if standardize:
+        problem = RobustPCA(problem.y / units, rank, alpha, gamma=gamma, observed=observed)
     solver = trimmed_gradient(step_size, incoherence=incoherence)
     drawn = check_key(key, "the start")
     x0 = begin(problem, robust_pca_start, drawn)
-    return run(problem, x0, solver, noise=noise, steps=steps, stop=stop, key=drawn, **options)
+    found = run(problem, x0, solver, noise=noise, steps=steps, stop=stop, key=drawn, **options)
+    return in_units(found, units) if standardize else warn_of_units("y", found, sizes, getattr(y, "columns", None))

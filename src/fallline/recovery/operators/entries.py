@@ -113,6 +113,10 @@ class Entries(Operator):
         return jnp.ones(())
 
     @property
+    def column_numbers(self) -> Any:
+        return self.columns
+
+    @property
     def count(self) -> Any:
         return len(self.rows)
 

@@ -55,6 +55,11 @@ class Operator(eqx.Module):
         return None
 
     @property
+    def column_numbers(self) -> Any:
+        """Where each measurement is one entry of a matrix, its column, broadcasting to `out_shape`; else None."""
+        return None
+
+    @property
     def size(self) -> int:
         """Number of coordinates of a signal, n."""
         return math.prod(self.shape)

@@ -66,6 +66,7 @@ from .. import starts
 from ..losses import Amplitude, Intensity, Loss, ReweightedAmplitude, TruncatedAmplitude, TruncatedPoisson
 from ..operators import Operator, as_operator
 from ..recover import Recovered, recover
+from ..whitening import with_even_columns
 
 __all__ = ["METHODS", "Method", "phase_retrieval", "wirtinger"]
 
@@ -209,7 +210,7 @@ def phase_retrieval(
       method has its default.
     - `real`: whether the signal is real; by default if the operator (or the given point) is real. A real signal stays
       real with a complex operator.
-    - `step_size`: μ; each method has its default.
+    - `step_size`: μ; each method has its default, with which uneven columns are made orthogonal as by `recover`.
     - `noise`, `steps`, `stop`, `key`, `options`: as for `recover`; the misfit compares magnitudes.
 
     **Returns:** the `Solution`, with its `misfit`.
@@ -239,7 +240,11 @@ def phase_retrieval(
     settings: dict[str, Any] = {"noise": noise, "steps": steps, "stop": stop, "key": drawn, **options}
 
     def run(mu: Any) -> Recovered:
-        return recover(op, y, None, row.loss(real), init=begin, solver=row.solver(mu), **settings)
+        def solve(op: Operator) -> Recovered:
+            return recover(op, y, None, row.loss(real), init=begin, solver=row.solver(mu), **settings)
+
+        has_defaults = step_size is None and isinstance(stop, str) and (init is None or isinstance(init, str))
+        return with_even_columns(op, solve, options) if has_defaults else solve(op)
 
     own = row.own_step(real)
     if method != "wirtinger" or step_size is not None or options.get("throw") or options.get("checkpoint"):

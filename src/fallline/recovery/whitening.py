@@ -1,0 +1,56 @@
+"""Solve with orthogonal columns where a matrix of measurements has uneven, uncentered or correlated ones.
+
+With A = QR the signal z = Rx has the same measurements under Q, so that the problem stays the same. The step sizes and
+starts of the papers are those for such columns. A matrix that is as even as a random one is left as it is.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+from scipy.linalg import solve_triangular
+
+from ..core.errors import is_traced
+from .operators import Dense, Operator
+
+__all__ = ["with_even_columns"]
+
+_UNEVEN = 4.0  # the largest ratio of two columns' norms
+_STEEPER = 2.0  # the largest eigenvalue of AᴴA may be so many times that of a random matrix
+_POWER = 6  # steps of the power method
+_DEPENDENT = 100.0  # machine epsilons, below which the part of a column that is its own is lost
+
+
+def with_even_columns(op: Operator, solve: Callable[[Operator], Any], options: dict[str, Any]) -> Any:
+    """`solve(op)`, a `Recovered`, by way of orthogonal columns where that is needed. Only its `x` is mapped back.
+
+    `options` are those of `minimize`: a callback or a checkpoint would see the other coordinates, and prevents it.
+    """
+    is_watched = any(options.get(name) is not None for name in ("callback", "checkpoint"))
+    if is_watched or not isinstance(op, Dense) or op.is_complex or is_traced(op):
+        return solve(op)
+    rows = np.asarray(op.rows)
+    if len(rows) < rows.shape[1] or not _is_uneven(rows):
+        return solve(op)
+    basis, triangle = np.linalg.qr(rows.astype(np.float64))
+    if np.any(np.abs(np.diag(triangle)) <= _DEPENDENT * np.finfo(float).eps * np.linalg.norm(triangle, axis=0)):
+        return solve(op)
+    found = solve(Dense(np.where(rows.any(axis=1, keepdims=True), basis, 0).astype(rows.dtype), op.signal))
+    back = solve_triangular(triangle, np.eye(len(triangle)))
+    z = found.x if is_traced(found.x) else np.asarray(found.x)
+    return dataclasses.replace(found, x=(z.reshape(-1) @ back.T).reshape(z.shape).astype(z.dtype))
+
+
+def _is_uneven(rows: np.ndarray) -> bool:
+    n, norms = rows.shape[1], np.sqrt(np.einsum("mn,mn->n", rows, rows, dtype=np.float64))
+    if not norms.min() > 0 or norms.max() > _UNEVEN * norms.min():
+        return bool(norms.min() > 0)
+    v, largest, size = np.random.default_rng(0).standard_normal(n), 0.0, math.sqrt(np.mean(norms**2))
+    for _ in range(_POWER):
+        v = ((rows @ (v / np.linalg.norm(v) / size).astype(rows.dtype)) @ rows).astype(np.float64) / size
+        largest = float(np.linalg.norm(v))
+    return largest > _STEEPER * (1 + math.sqrt(n / np.count_nonzero(rows.any(axis=1)))) ** 2
