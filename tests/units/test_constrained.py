@@ -1,0 +1,56 @@
+"""Constrained methods on columns in other units."""
+
+import numpy as np
+import pytest
+from scipy.optimize import linprog
+
+import fallline as fl
+from fallline.constrained import (
+    L1,
+    Box,
+    Composite,
+    graph_sto_iht,
+    model_function_cg,
+)
+from units.harness import VARIANTS, check
+
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("variant", VARIANTS, ids=str)]
+
+RNG = np.random.default_rng(0)
+WIDE, TABLE, NOISE = RNG.standard_normal((30, 40)), RNG.standard_normal((40, 3)), 0.1 * RNG.standard_normal(40)
+PATH = np.column_stack([np.arange(39), np.arange(1, 40)])
+Y = TABLE @ [1.0, -2.0, 0.5] + NOISE
+
+
+def test_graph_sto_iht(variant):
+    signal = np.zeros(40)
+    signal[6:10] = 1.0, -0.7, 1.2, 0.8
+    y = variant.values(WIDE) @ (signal / variant.scale(40))
+    check(
+        variant,
+        lambda: graph_sto_iht(variant.given(WIDE), y, PATH, 4, passes=80),
+        lambda found: np.allclose(found.x * variant.scale(40), signal, atol=1e-3),
+    )
+
+
+def residuals(w, rows, y):
+    return rows @ w[:-1] + w[-1] - y
+
+
+def converged_only(run):
+    """A run that has not converged has said so."""
+    return run if run.status.converged else type("Failed", (), {"success": False, "__str__": lambda _: str(run)})()
+
+
+def test_model_function_cg(variant):
+    rows = variant.values(TABLE)
+    plain = np.column_stack([variant.restore(rows), np.ones(40)])
+    sides = np.block([[plain, -np.eye(40)], [-plain, -np.eye(40)]])
+    least = linprog(np.r_[np.zeros(4), np.ones(40)], sides, np.r_[Y, -Y], bounds=(None, None)).fun
+    reach = 10 * np.r_[1 / variant.scale(3), 1 + np.abs(variant.shift(3)) @ (1 / variant.scale(3))]
+
+    def call():
+        problem = Composite(residuals, L1(1.0), Box(-reach, reach), args=(variant.given(TABLE), Y))
+        return converged_only(fl.minimize(problem, np.zeros(4), model_function_cg(), steps=200))
+
+    check(variant, call, lambda run: np.abs(residuals(np.asarray(run.x, float), rows, Y)).sum() < 1.05 * least)

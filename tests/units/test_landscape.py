@@ -1,0 +1,158 @@
+"""Measurements of landscapes, and limits of training, on columns in other units."""
+
+import itertools
+from fractions import Fraction
+
+import numpy as np
+import pytest
+
+from fallline import landscape
+from units.harness import VARIANTS, check
+
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("variant", VARIANTS, ids=str)]
+
+RNG = np.random.default_rng(0)
+TABLE, WIDE, Y = RNG.standard_normal((40, 3)), RNG.standard_normal((3, 5)), np.array([1.0, -2.0, 0.5])
+FEW = np.array([[-1.5, 0.3], [-0.6, -1.0], [-0.4, 1.2], [0.5, 0.9], [0.7, -1.1], [1.4, 0.2]])
+SIDES = np.array([0, 0, 0, 1, 1, 1])
+
+
+def linear(w, x):
+    return x @ w
+
+
+def exactly(rows):
+    return np.vectorize(Fraction, otypes=[object])(np.asarray(rows, float))
+
+
+def solved(matrix, right):
+    """By elimination in rational numbers; None for a singular matrix."""
+    rows = np.column_stack([matrix, right])
+    for k in range(len(rows)):
+        if not rows[k, k]:
+            return None
+        rows[k] = rows[k] / rows[k, k]
+        rows = rows - np.outer(np.where(np.arange(len(rows)) == k, 0, rows[:, k]), rows[k])
+    return rows[:, len(rows) :]
+
+
+def least_norm(rows, y):
+    rows = exactly(rows)
+    weights = solved(rows @ rows.T, exactly(y))
+    return None if weights is None else rows.T @ weights[:, 0]
+
+
+def smallest_singular_value(rows):
+    rows = exactly(rows)
+    return np.linalg.eigvalsh(solved(rows @ rows.T, exactly(np.eye(len(rows)))).astype(float))[-1] ** -0.5
+
+
+def shortest_separator(rows):
+    """The least w with rows · w ≥ 1, among the solutions for all sets of active rows."""
+    sets = (list(s) for k in range(rows.shape[1]) for s in itertools.combinations(range(len(rows)), k + 1))
+    found = (least_norm(rows[chosen], np.ones(len(chosen))) for chosen in sets)
+    return min(np.linalg.norm(w.astype(float)) for w in found if w is not None and min(exactly(rows) @ w) >= 1)
+
+
+def is_close(found, expected, share=0.01):
+    return abs(found - expected) <= share * abs(expected)
+
+
+def test_diversity(variant):
+    smallest = smallest_singular_value(variant.values(WIDE))
+    check(
+        variant,
+        lambda: landscape.diversity(linear, np.zeros(5), variant.given(WIDE), Y),
+        lambda found: found.rank == 3 and is_close(found.smallest, smallest),
+    )
+
+
+def test_shortest_path(variant):
+    nearest = least_norm(variant.values(WIDE), Y).astype(float)
+    check(
+        variant,
+        lambda: landscape.shortest_path(linear, np.zeros(5), nearest, variant.given(WIDE), Y),
+        lambda found: is_close(found.nearest, np.linalg.norm(nearest)),
+    )
+
+
+def test_linear_constants(variant):
+    smallest = smallest_singular_value(variant.values(WIDE))
+    check(variant, lambda: landscape.linear_constants(variant.given(WIDE), 1, 1), lambda c: is_close(c[0], smallest))
+
+
+def test_implicit_bias(variant):
+    nearest = least_norm(variant.values(WIDE), Y).astype(float)
+    check(
+        variant,
+        lambda: landscape.implicit_bias(variant.given(WIDE), Y),
+        lambda found: np.linalg.norm(found.x - nearest) < 0.01 * np.linalg.norm(nearest),
+    )
+
+
+@pytest.mark.parametrize("norm", ["l2", "l1", "linf"])
+def test_largest_margin(variant, norm):
+    """In three dimensions the norms differ by at most √3, and the best direction of one is no better in another."""
+    rows = np.column_stack([variant.values(FEW), np.ones(6)])
+    sides = rows[:, 0] > variant.shift(2)[0]
+    widest = 1 / shortest_separator(np.where(sides, 1, -1)[:, None] * rows)
+    low, high = {"l2": (1, 1), "l1": (3**-0.5, 1), "linf": (1, 3**0.5)}[norm]
+    given = rows.tolist() if variant.container == "list" else rows
+    check(
+        variant,
+        lambda: landscape.largest_margin(given, sides.astype(int), norm),
+        lambda found: 0.99 * low <= found.margin / widest <= 1.01 * high,
+    )
+
+
+def test_transformers_as_svm(variant):
+    tokens = variant.values(FEW[:, None] * [[1], [-0.5]] + [[0, 0], [0.1, 0.2]])[[0, 2, 4]]
+    queries, selected = np.ones((3, 1)), np.array([1, 1, 0])
+    rows = tokens[np.arange(3), selected] - tokens[np.arange(3), 1 - selected]
+    check(
+        variant,
+        lambda: landscape.transformers_as_svm(tokens, queries, selected),
+        lambda found: is_close(found.margin, 1 / shortest_separator(rows)),
+    )
+
+
+def test_linear_floor(variant):
+    y = TABLE @ Y + np.sin(np.arange(40.0))
+    rows = np.column_stack([variant.restore(variant.values(TABLE)), np.ones(40)])
+    least = np.linalg.lstsq(rows, y)[1][0] / 40
+    check(variant, lambda: landscape.linear_floor(variant.given(TABLE), y), lambda floor: is_close(floor.error, least))
+
+
+def test_match_units(variant):
+    other = TABLE[:, ::-1] + 0.1 * np.sin(np.arange(120.0)).reshape(40, 3)
+    expected = np.corrcoef(variant.restore(variant.values(TABLE)).T, other.T)[:3, 3:]
+    check(
+        variant,
+        lambda: landscape.match_units(variant.given(TABLE), other),
+        lambda match: np.allclose(match.correlation, expected, atol=0.01),
+    )
+
+
+@pytest.mark.parametrize("standardize", [False, True])
+def test_quadratic_network(variant, standardize):
+    rows = variant.values(TABLE)
+    y = (rows @ (Y / np.sqrt(np.mean(rows**2, axis=0)))) ** 2
+    check(
+        variant,
+        lambda: landscape.quadratic_network(variant.given(TABLE), y, standardize=standardize),
+        lambda fit: np.mean((fit(rows) - y) ** 2) < 0.05 * np.var(y),
+        only_flagged=not standardize,
+    )
+
+
+def test_sample_sparse(variant):
+    first, last = np.array([[1.0, -1, 0.5], [0.3, 1, -1], [-1, 0.2, 1]]), np.array([[1.0, -0.8, 0.6]])
+    weights = first / variant.scale(3)
+    layers = [(weights, 0.1 - weights @ variant.shift(3)), (last, np.array([500.0]))]
+    rows = variant.values(TABLE)
+    outputs = np.maximum(variant.restore(rows) @ first.T + 0.1, 0) @ last[0] + 500
+    check(
+        variant,
+        lambda: landscape.sample_sparse(layers, 400, variant.given(TABLE)),
+        lambda found: np.std(found.model(rows)[:, 0] - outputs) < 0.5 * np.std(outputs),
+    )
