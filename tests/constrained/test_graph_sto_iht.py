@@ -1,5 +1,7 @@
 """GraphStoIHT: recovery on a small grid, the loop written out, and data that it cannot explain."""
 
+import signal
+
 import numpy as np
 import pytest
 
@@ -88,3 +90,32 @@ def test_zero_data_have_the_signal_zero():
 def test_bad_input(change, words):
     with pytest.raises(InputError, match=words):
         graph_sto_iht(**{"A": A, "y": Y, "edges": GRID, "sparsity": 6, **change})
+
+
+PATH = np.column_stack([np.arange(11), np.arange(1, 12)])
+POSITIVE = np.random.default_rng(3).uniform(9, 11, (30, 12))
+THREE = np.r_[0, 0, 0, 0, 3.0, 1, 2, 0, 0, 0, 0, 0]
+
+
+def test_columns_with_a_large_mean_are_centered():
+    found = graph_sto_iht(POSITIVE, POSITIVE @ THREE, PATH, 3)
+    assert found.success and found.quality.beats_baseline
+    np.testing.assert_allclose(found.x, THREE, atol=1e-6)
+
+
+def test_a_large_mean_does_not_hide_the_misfit():
+    found = graph_sto_iht(POSITIVE, 60 + RNG.standard_normal(30), PATH, 3, passes=60)
+    assert found.misfit < 0.1 and found.status.name == "poor fit" and not found.success
+
+
+def test_with_noise_it_converges_to_the_least_squares_on_its_support():
+    y = Y + 0.03 * np.random.default_rng(1).standard_normal(40)
+    found = graph_sto_iht(A, y, None, 6, batch_size=40)
+    assert found.status.converged
+    np.testing.assert_allclose(found.x[X != 0], np.linalg.lstsq(A[:, X != 0], y)[0], rtol=1e-9)
+
+
+def test_ctrl_c_keeps_the_best_point(monkeypatch):
+    monkeypatch.setattr("fallline.core.progress.Bar.update", lambda *_: signal.raise_signal(signal.SIGINT))
+    found = graph_sto_iht(A, Y, GRID, 6)
+    assert found.status.name == "interrupted" and found.status.step == 1 and not found.success

@@ -190,3 +190,12 @@ def test_a_start_without_a_value_and_factors_of_another_form_are_named():
     assert str(lost.status) == "diverged at step 0: the value is not finite there"
     with pytest.raises(fl.InputError, match='x0: got tuple; expected the factors as {"left": L'):
         fl.minimize(Factorization(np.ones((3, 2)), Box(0, 1)), (np.ones((3, 1)), np.ones((1, 2))), model_function_cg())
+
+
+@pytest.mark.slow
+def test_a_poor_start_does_not_loosen_the_tolerance(dtype):
+    """|exp(x) − 2| is 0 at log 2. At x = 6 the gap is a millionth of that at the start."""
+    problem = Composite(lambda x: jnp.exp(x) - 2, L1(1.0), Box(0, 20))
+    run = fl.minimize(problem, np.array([20.0], dtype), model_function_cg())
+    assert run.status.converged
+    np.testing.assert_allclose(run.x, np.log(2), atol=1e-5)

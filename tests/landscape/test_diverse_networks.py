@@ -105,3 +105,10 @@ def test_what_would_give_a_wrong_bound_is_refused(function, shape, message):
 def test_collapsed_units_part():
     spread = np.asarray(diversify(jnp.ones((3, 2))))
     assert (spread @ spread.T / 2)[np.triu_indices(3, 1)] == pytest.approx(-0.5, abs=0.01)  # 120° apart
+
+
+def test_one_large_column_does_not_hide_the_others():
+    # XXᵀ = aaᵀ + I for the first column a: the least singular value is exactly 1.
+    rows, targets = np.array([[2e7, 1.0, 0.0], [3e7, 0.0, 1.0]]), np.array([3.0, -2.0])
+    found = diversity(lambda w, x: x @ w, np.zeros(3), rows, targets)
+    np.testing.assert_allclose([found.rank, found.smallest], [2, 1], rtol=1e-6)

@@ -148,3 +148,9 @@ def test_small_starts_tend_to_the_least_sum(x64):
 def test_bad_input(call, message):
     with pytest.raises(InputError, match=message):
         call()
+
+
+@pytest.mark.parametrize("first", [2019.0, 1.7e6])
+def test_the_largest_margin_of_years(first):
+    found = largest_margin(np.column_stack([np.ones(4), first + np.arange(4)]), [-1, -1, 1, 1])
+    np.testing.assert_allclose(found.margin, 0.5 / np.hypot(first + 1.5, 1), rtol=1e-6)

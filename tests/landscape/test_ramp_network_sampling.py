@@ -100,3 +100,10 @@ def test_models_that_shift_or_scale_their_inputs():
     assert float(path_variation(shifted, jnp.ones(1))) == pytest.approx((1 + 3) * 2 / 4)
     found = sample_sparse(eqx.nn.Lambda(scaled), 10, jnp.ones((2, 1)))
     assert float(found.model(jnp.ones(1))[0]) == pytest.approx(-0.5)
+
+
+def test_a_large_output_does_not_hide_the_error():
+    rng = np.random.default_rng(0)
+    layers = [(rng.standard_normal((20, 3)), np.zeros(20)), (rng.standard_normal((1, 20)), np.array([1e4]))]
+    found = sample_sparse(layers, 1, rng.standard_normal((50, 3)))
+    assert found.error > 0.5 and not found.success

@@ -202,3 +202,21 @@ def test_bad_input():
         relu_local_optimality(lambda x: jnp.sum(jnp.sort(x) * jnp.arange(2.0)), np.zeros(2))
     with pytest.raises(fl.InputError, match=r"reduce_max.*jnp\.maximum"):
         fl.minimize(lambda x: jnp.max(x**2), np.ones(2), polish())
+
+
+def concave_kink(v):
+    """At (1, 0) the slope is −3 along +v₁ and 0 along −v₁. The only minimum is −2.25, at (1, 1.5)."""
+    return (v[0] - 1) ** 2 + v[1] ** 2 - 3 * jax.nn.relu(v[1])
+
+
+@pytest.mark.slow
+def test_the_descent_from_a_concave_kink_leads_down():
+    np.testing.assert_allclose(relu_local_optimality(concave_kink, np.array([1.0, 0.0])).descent, [0, 1], atol=1e-9)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("start", [(1.0, 0.0), (3.0, -0.7), (0.0, 0.0)])
+def test_polish_leaves_a_concave_kink(start):
+    found = fl.minimize(concave_kink, np.array(start), polish())
+    assert found.status.converged
+    np.testing.assert_allclose(found.x, [1, 1.5], atol=1e-6)

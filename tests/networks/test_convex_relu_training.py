@@ -136,3 +136,23 @@ def test_errors_name_the_start():
 def test_a_search_that_does_not_fit_in_memory_is_refused():
     with pytest.raises(fl.InputError, match="^patterns: .* of memory"):
         global_gap([([[1.0]], [0.0]), ([[1.0]], [0.0])], [[1.0], [2.0]], [1.0, 0.0], patterns=10**14)
+
+
+@pytest.mark.slow
+def test_years_are_named_and_can_be_standardized():
+    """The two units 100 max(±(year − 2005), 0) fit exactly, with the value 40,100."""
+    years = np.arange(2001.0, 2011)[:, None]
+    y = 100 * np.abs(years[:, 0] - 2005)
+    with pytest.warns(UserWarning, match="origin is far from the values of column 0.*standardize=True"):
+        raw = convex_relu(years, y)
+    assert raw.value <= 40101 or (not raw.success and "steps" in str(raw))
+    found = convex_relu(years, y, standardize=True)
+    assert found.success
+    np.testing.assert_allclose(found.model(years)[:, 0], y, atol=1)
+
+
+@pytest.mark.slow
+def test_labels_may_be_0_and_1():
+    x = np.array([[-2.0], [-1], [1], [2]])
+    values = [convex_relu(x, [low, low, 1, 1], loss="logistic", steps=50).value for low in (0, -1)]
+    assert values[0] == values[1]

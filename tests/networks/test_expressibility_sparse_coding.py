@@ -101,3 +101,10 @@ def test_a_short_piece_with_a_slight_bend_is_found_from_both_sides():
 
 def test_a_layer_that_is_listed_twice_keeps_its_relu():
     assert len(linear_pieces([(np.eye(1), None)] * 2, [-1.0], [1.0])) == 2
+
+
+def test_exact_training_with_large_targets():
+    """The unit 2.2e7 max(x − 1, 0) has the sum of squares 5.8e14."""
+    found = fl.networks.exact_train(np.arange(4.0), 1e7 * np.array([1.0, -2, 3, 4]), 1)
+    assert found.success
+    np.testing.assert_allclose(found.loss, 5.8e14, rtol=1e-6)

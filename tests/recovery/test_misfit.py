@@ -205,3 +205,25 @@ def test_lists_and_whole_numbers_are_data():
     rows, columns, values, shape = observed([[1, 2], [2, 4]])
     assert values.tolist() == [1, 2, 2, 4] and shape == (2, 2)
     assert Entries(rows.tolist(), columns.tolist(), shape).out_shape == (4,)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda noise: fr.recover(np.column_stack([np.ones(90), ROWS[:, 1:]]), 1000 + noise[:90]),
+        lambda noise: fr.matrix_completion(*observed(1000 + noise.reshape(40, 30) + 0 * HALF), 2, steps=300),
+        lambda noise: fr.robust_pca(1000 + noise.reshape(40, 30), 1),
+    ],
+    ids=["recover", "matrix_completion", "robust_pca"],
+)
+def test_a_large_mean_does_not_hide_that_nothing_else_is_explained(call):
+    found = call(np.random.default_rng(1).standard_normal(1200))
+    assert found.misfit < 0.01 and not found.success and found.quality.value > 0.5 * found.quality.baseline
+
+
+@pytest.mark.slow
+def test_success_at_the_step_limit_rests_on_the_last_point():
+    perfect, ruined = (fr.recover(ROWS, LINEAR, stop=None, steps=steps) for steps in (60, 1))
+    assert perfect.status.name == ruined.status.name == "step limit"
+    assert perfect.success and not ruined.success and "success: False" in str(ruined)

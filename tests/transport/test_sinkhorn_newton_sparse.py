@@ -107,3 +107,39 @@ def test_derivative_at_fixed_eta(x64):
 def test_bad_input(given, message):
     with pytest.raises(InputError, match=message):
         sinkhorn_newton_sparse(**given)
+
+
+@pytest.mark.slow
+def test_one_far_point_does_not_blur_the_default_plan(dtype):
+    x = np.array([[0.0], [1], [2], [3], [1000]], dtype)
+    plan = sinkhorn_newton_sparse(x, x)
+    assert plan.success
+    np.testing.assert_allclose(plan.move(), x, atol=0.1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("share", [0.02, 0.6])
+def test_forbidden_pairs_do_not_blur_the_default_plan(share, dtype):
+    cost = np.where((np.random.default_rng(1).random(C.shape) < share) & ~np.eye(40, dtype=bool), 1e6, C)
+    plan = sinkhorn_newton_sparse(cost=cost.astype(dtype))
+    assert plan.success and plan.quality.beats_baseline
+    np.testing.assert_allclose(plan.cost, cost[linear_sum_assignment(cost)].mean(), rtol=0.02)
+
+
+@pytest.mark.slow
+def test_mass_that_must_go_far_is_sharp_in_64_bits_and_named_in_32(dtype):
+    x, y = (np.concatenate([a[:k], a[k:] + 1e3]).astype(dtype) for a, k in ((X, 20), (Y, 25)))
+    if dtype == np.float32:
+        with pytest.warns(UserWarning, match="eta: a few extreme costs"):
+            assert not sinkhorn_newton_sparse(x, y).success
+    else:
+        plan = sinkhorn_newton_sparse(x, y)
+        assert plan.success and np.median(np.max(plan.x, axis=1)) > 0.5 / 40
+
+
+@pytest.mark.slow
+def test_empty_bins_get_nothing(dtype):
+    a, b = np.where(np.arange(40) < 10, 0, 1 / 30), np.where(np.arange(40) >= 30, 0, 1 / 30)
+    plan = sinkhorn_newton_sparse(cost=C.astype(dtype), a=a, b=b)
+    assert plan.success and np.max(plan.x[:10]) < 1e-12
+    np.testing.assert_allclose(plan.cost, C[10:, :30][linear_sum_assignment(C[10:, :30])].mean(), rtol=0.02)

@@ -158,3 +158,10 @@ def test_too_few_entries_for_any_plan():
         plan = sparsity_constrained_ot(X.astype(np.float32), Y[:3].astype(np.float32), 3)
     assert plan.marginal_error > 0.1 and "is not where it should be" in str(plan)
     assert np.all(np.isfinite(plan.move()))
+
+
+@pytest.mark.slow
+def test_empty_bins_get_nothing():
+    cost, a = np.random.default_rng(0).random((8, 8)), np.r_[0, 0, np.full(6, 1 / 6)]
+    plan = sparsity_constrained_ot(cost=cost, a=a, b=a[::-1])
+    assert plan.success and np.max(plan.x[:2]) < 1e-3 and np.max(plan.x[:, 6:]) < 1e-3

@@ -270,3 +270,15 @@ def test_the_solver_wants_entries_and_two_factors(x64):
     psd = Recovery(Entries(np.array([0, 1]), np.array([1, 0]), (3, 3)), jnp.ones(2), TwoFactors(1))
     with pytest.raises(fl.InputError, match="ridge"):
         fl.minimize(psd, Factors(jnp.ones((3, 1)), jnp.ones((3, 1))), completion_least_squares(-1.0), steps=1)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*degrees of freedom")
+def test_nothing_is_computed_of_the_size_of_the_matrix():
+    """Two entries in each of 300,000 rows: one dense array would take 360 GB."""
+    n = 300_000
+    rows = np.repeat(np.arange(n), 2)
+    columns = (rows + np.tile([0, 1], n)) % n
+    values = np.random.default_rng(0).uniform(1, 2, 2 * n).astype(np.float32)
+    found = fl.recovery.matrix_completion(rows, columns, values, (n, n), 1, init="random", step_size=0.01, steps=1)
+    assert found.x.left.shape == (n, 1) and np.isfinite(found.misfit)

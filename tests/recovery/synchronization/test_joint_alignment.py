@@ -158,3 +158,36 @@ def test_few_random_pairs_are_not_called_aligned(x32):
         assert sum(bool(run.status.converged) for run in runs) <= 1
     assert joint_alignment(first, second, np.zeros(10, int), 2).status.converged
     assert "random pairs may fit as well" in str(joint_alignment([0, 1, 0], [1, 2, 2], [0, 0, 0], 2))
+
+
+def neighbors(items, reach):
+    """The pairs of each item with the next `reach` ones."""
+    return np.nonzero(np.tril(np.triu(np.ones((items, items)), 1), reach))
+
+
+@pytest.mark.slow
+def test_exact_differences_along_a_chain_are_solved():
+    x, (i, j) = np.random.default_rng(2).integers(0, 4, 100), neighbors(100, 2)
+    found = joint_alignment(i, j, (x[i] - x[j]) % 4, 4)
+    np.testing.assert_array_equal(found.x, (x - x[0]) % 4)
+
+
+@pytest.mark.slow
+def test_a_success_along_a_noisy_chain_has_no_shifted_stretch():
+    (i, j), successes = neighbors(160, 3), 0
+    for seed in range(20):
+        rng = np.random.default_rng(seed)
+        x = rng.integers(0, 8, 160)
+        seen = np.where(rng.random(len(i)) < 0.94, (x[i] - x[j]) % 8, rng.integers(0, 8, len(i)))
+        found = joint_alignment(i, j, seen, 8)
+        successes += found.success
+        assert not found.success or np.bincount((found.x - x) % 8).max() >= 158
+    assert successes >= 10
+
+
+@pytest.mark.slow
+def test_two_halves_whose_links_contradict_each_other_are_in_doubt():
+    within = np.array(np.triu_indices(8, 1))
+    i, j = np.column_stack([within, within + 8, [0, 8], [1, 9]])
+    found = joint_alignment(i, j, np.r_[np.zeros(len(i) - 1, int), 1], 4)
+    assert not found.success and np.sum(found.doubts) > 3
