@@ -69,7 +69,7 @@ def test_models_of_equinox_and_flax_come_back_as_such():
         found = sample_sparse(model, 2000, DATA)
         sparse = jax.vmap(found.model) if model is first else found.model
         wanted = np.asarray(batched(jnp.asarray(DATA)))
-        error = np.linalg.norm(sparse(jnp.asarray(DATA)) - wanted) / np.linalg.norm(wanted)
+        error = np.linalg.norm(sparse(jnp.asarray(DATA)) - wanted) / np.linalg.norm(wanted - wanted.mean(axis=0))
         assert type(found.model) is type(model)
         assert found.error == pytest.approx(error, rel=1e-3)
         assert found.error < 0.1

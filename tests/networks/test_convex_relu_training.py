@@ -114,8 +114,8 @@ def test_bad_input():
     wide = RNG.standard_normal((30, 6))
     with pytest.raises(fl.InputError, match=r"patterns: got 30 examples with up to [\d,]+ activation patterns"):
         convex_relu(wide, wide[:, 0], patterns="all")
-    with pytest.raises(fl.InputError, match="y: got values from 0 to 1; expected 1 and -1"):
-        convex_relu(X, 1 * (LABELS > 0), loss="hinge")
+    with pytest.raises(fl.InputError, match="y: got values from 0 to 2; expected 1 and -1"):
+        convex_relu(X, 2 * (LABELS > 0), loss="hinge")
     with pytest.raises(fl.InputError, match="model: got a network with 2 outputs"):
         global_gap([(np.ones((3, 2)), None), (np.ones((2, 3)), None)], X, Y)
     with pytest.raises(fl.InputError, match="for 3 inputs; expected 2"):

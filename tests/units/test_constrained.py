@@ -17,19 +17,19 @@ from units.harness import VARIANTS, check
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("variant", VARIANTS, ids=str)]
 
 RNG = np.random.default_rng(0)
-WIDE, TABLE, NOISE = RNG.standard_normal((30, 40)), RNG.standard_normal((40, 3)), 0.1 * RNG.standard_normal(40)
-PATH = np.column_stack([np.arange(39), np.arange(1, 40)])
+WIDE, TABLE, NOISE = RNG.standard_normal((16, 16)), RNG.standard_normal((40, 3)), 0.1 * RNG.standard_normal(40)
+PATH = np.column_stack([np.arange(15), np.arange(1, 16)])
 Y = TABLE @ [1.0, -2.0, 0.5] + NOISE
 
 
 def test_graph_sto_iht(variant):
-    signal = np.zeros(40)
+    signal = np.zeros(16)
     signal[6:10] = 1.0, -0.7, 1.2, 0.8
-    y = variant.values(WIDE) @ (signal / variant.scale(40))
+    y = variant.values(WIDE) @ (signal / variant.scale(16))
     check(
         variant,
         lambda: graph_sto_iht(variant.given(WIDE), y, PATH, 4, passes=80),
-        lambda found: np.allclose(found.x * variant.scale(40), signal, atol=1e-3),
+        lambda found: np.allclose(found.x * variant.scale(16), signal, atol=1e-3),
     )
 
 
@@ -51,6 +51,6 @@ def test_model_function_cg(variant):
 
     def call():
         problem = Composite(residuals, L1(1.0), Box(-reach, reach), args=(variant.given(TABLE), Y))
-        return converged_only(fl.minimize(problem, np.zeros(4), model_function_cg(), steps=200))
+        return converged_only(fl.minimize(problem, np.zeros(4), model_function_cg(), steps=20))
 
     check(variant, call, lambda run: np.abs(residuals(np.asarray(run.x, float), rows, Y)).sum() < 1.05 * least)

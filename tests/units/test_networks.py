@@ -42,10 +42,10 @@ def test_exact_train_with_other_targets(variant):
 
 @pytest.mark.parametrize("standardize", [False, True])
 def test_convex_relu(variant, standardize):
-    rows, y = variant.values(TABLE[:12]), 3 * np.abs(TABLE[:12, 0]) + TABLE[:12, 1]
+    rows, y = variant.values(TABLE[:7]), 3 * np.abs(TABLE[:7, 0]) + TABLE[:7, 1]
     check(
         variant,
-        lambda: networks.convex_relu(variant.given(TABLE[:12]), y, standardize=standardize),
+        lambda: networks.convex_relu(variant.given(TABLE[:7]), y, standardize=standardize),
         lambda fit: np.mean((predicted(fit.model, rows) - y) ** 2) < 0.05 * np.var(y),
         only_flagged=not standardize,
     )

@@ -39,13 +39,17 @@ class Pieces(NamedTuple):
 
 
 class Copies(NamedTuple):
-    """z and w with their multipliers, and the scale of the penalties: where the next model starts from."""
+    """z and w with their multipliers, and the scale of the penalties: where the next model starts from.
+
+    `hold` is a further factor of the penalty on each entry of w. It falls where the set does not hold the point back.
+    """
 
     z: Float[Array, " m"]
     w: Float[Array, " n"]
     p: Float[Array, " m"]
     q: Float[Array, " n"]
     scale: Float[Array, ""]
+    hold: Float[Array, " n"]
 
 
 class Reached(NamedTuple):
@@ -98,15 +102,16 @@ def model_minimum(
     def round_(carry: tuple[Reached, Array]) -> tuple[Reached, Array]:
         best, count = carry
         copies, scale = best.copies, best.copies.scale
-        s, t = scale * sigma, scale * tau
+        s, t = scale * sigma, scale * tau * copies.hold
         inverse = cho_solve(cho_factor(B + s * K.T @ K + jnp.diag(t)), jnp.eye(x.size, dtype=x.dtype))
 
         def step(_: Array, both: tuple[Copies, Copies]) -> tuple[Copies, Copies]:
-            z, w, p, q, _ = old = both[0]
+            z, w, p, q, *_ = old = both[0]
             d = -inverse @ (c + (p + s * (r - z)) @ K + q + t * (x - w))
             ahead = r + K @ d
-            z, w = prox(ahead + p / s, 1 / s), project(x + d + q / t)
-            return Copies(z, w, p + s * (ahead - z), q + t * (x + d - w), scale), old
+            free = x + d + q / t
+            z, w = prox(ahead + p / s, 1 / s), project(free)
+            return Copies(z, w, p + s * (ahead - z), t * (free - w), scale, copies.hold), old
 
         new, old = jax.lax.fori_loop(0, _ROUND, step, (copies, copies))
         decrease = at_x - model(new.w - x)
@@ -115,12 +120,14 @@ def model_minimum(
         primal = jnp.sum((new.p - old.p) ** 2) / s + jnp.sum((new.q - old.q) ** 2 / t)
         dual = s * jnp.sum((new.z - old.z) ** 2) + jnp.sum(t * (new.w - old.w) ** 2)
         ratio = jnp.sqrt((primal + tiny) / (dual + tiny))
-        scale = jnp.clip(scale * jnp.where((ratio > 5) | (ratio < 0.2), jnp.clip(ratio, 0.1, 10), 1), 1e-6, 1e6)
+        factor = jnp.where((ratio > 5) | (ratio < 0.2), jnp.sqrt(jnp.clip(ratio, 0.1, 10)), 1)
+        scale = jnp.clip(scale * factor, 1e-6, 1e6)
+        hold = jnp.where(average(jnp.abs(new.q)) > 0, 1, jnp.maximum(copies.hold / 10, 100 * jnp.finfo(x.dtype).eps))
         best = Reached(
             jnp.where(is_better, new.w, best.target),
             jnp.where(is_better, decrease, best.decrease),
             jnp.minimum(best.gap, at_x - least(new)),
-            new._replace(scale=scale),
+            new._replace(scale=scale, hold=hold),
         )
         return best, count + 1
 
@@ -130,6 +137,7 @@ def model_minimum(
         return ((1 - _LEFT) * best.gap > best.decrease + rounding) & (count < _ROUNDS)
 
     zero = jnp.zeros((), x.dtype)
-    copies = Copies(r, x, jnp.zeros_like(r), jnp.zeros_like(x), zero + 1) if copies is None else copies
+    if copies is None:
+        copies = Copies(r, x, jnp.zeros_like(r), jnp.zeros_like(x), zero + 1, jnp.ones_like(x))
     best, _ = jax.lax.while_loop(is_open, round_, (Reached(x, zero, zero + jnp.inf, copies), jnp.int32(0)))
     return best._replace(gap=jnp.maximum(best.gap, best.decrease))

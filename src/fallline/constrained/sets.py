@@ -16,6 +16,7 @@ from jaxtyping import Array, Bool, Float, PyTree
 
 from ..core import trees
 from ..core.errors import InputError, check_positive
+from ..parts.prox import Box
 
 __all__ = ["L1Ball", "Within", "within"]
 
@@ -58,9 +59,11 @@ class Within(eqx.Module):
         return trees.cast_like(self._each("lmo", g), g)
 
     def average(self, v: PyTree) -> PyTree:
-        """The point with each entry replaced by the mean over its factor."""
+        """The point with each entry replaced by the mean over its factor; in a box each entry is a factor."""
 
-        def level(_: Any, part: PyTree) -> PyTree:
+        def level(factor: Any, part: PyTree) -> PyTree:
+            if isinstance(factor, Box):
+                return part
             return jax.tree.map(lambda a: jnp.full_like(a, jnp.mean(trees.flatten(part))), part)
 
         return jax.tree.map(level, self.sets, v, is_leaf=_is_set)

@@ -45,14 +45,14 @@ from jaxtyping import Array, Float, PyTree
 from scipy.optimize import linprog, nnls
 
 from ..core import trees
-from ..core.errors import InputError, RunError, check_choice, check_flag, check_rate, is_traced
+from ..core.errors import InputError, check_choice, check_flag, check_rate, is_traced
 from ..core.inputs import as_float64, as_floats
 from ..core.result import Quality, Result
 from ..core.status import Ending, Status
 from ..parts.endings import ended
 from ..parts.line_search import armijo
 from ..parts.mirror import Euclidean, Mirror
-from .separation import feasible_point, shortest_point
+from .separation import feasible_point, shortest_point, too_uneven
 
 __all__ = ["Interpolation", "Margin", "implicit_bias", "largest_margin", "steepest_descent"]
 
@@ -205,7 +205,7 @@ def largest_margin(X: Any, labels: Any, norm: str = "l2") -> Margin:
     with two different values; `norm`: "l2", "l1" or "linf".
 
     **Raises:** `InputError` for data of another kind, and for classes that no hyperplane through 0 separates.
-    `RunError` where one does, but the columns are too uneven to find the best in 64 bits.
+    Also where one does, but the columns are too uneven to find the best in 64 bits.
     """
     check_choice("norm", norm, _ORDER)
     try:
@@ -223,7 +223,7 @@ def largest_margin(X: Any, labels: Any, norm: str = "l2") -> Margin:
         if w is None:
             expected = "classes on two sides of a hyperplane through 0"
             raise InputError("labels", "classes that are not separable", expected)
-        w = shortest_point(signed, ones, none, w)
+        w = shortest_point("X", signed, ones, none, w)
     if norm != "l2":
         w = _least_by_program(signed, norm, w)
     size = np.linalg.norm(w, _ORDER[norm])
@@ -252,7 +252,7 @@ def _least_by_program(signed: Float[np.ndarray, "n d"], norm: str, near: np.ndar
     found = linprog(cost, sides, np.append(-np.ones(n), np.zeros(len(sides) - n)))
     w = units * (found.x[:d] - found.x[d : 2 * d]) if found.success else np.zeros(d)
     if np.min(signed @ w) < 1 - 1e-4:
-        raise RunError("the classes are separable, but in these units the best margin is not found: center the columns")
+        raise too_uneven("X")
     return w
 
 

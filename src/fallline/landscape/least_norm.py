@@ -112,7 +112,7 @@ def _without_gram(given: Constraints) -> Float[np.ndarray, "d e"] | None:
     w = feasible_point(products, given.least, given.exact)
     if w is None:
         return None
-    return shortest_point(products, given.least, given.exact, w).reshape(given.rows.shape[1], -1)
+    return shortest_point("tokens", products, given.least, given.exact, w).reshape(given.rows.shape[1], -1)
 
 
 def _least_distance(gram: Any, least: Any, exact: Any) -> Float[np.ndarray, " m"]:

@@ -42,7 +42,7 @@ import numpy as np
 from jaxtyping import Array, Float
 
 from ..core.errors import InputError, check_count, check_positive
-from ..core.inputs import as_floats
+from ..core.inputs import as_float64
 from ..core.setup import check_key
 from .arc_cosine import arc_cosine_kernel
 
@@ -259,7 +259,7 @@ def linear_floor(features: Any, targets: Any, predictions: Any = None) -> Linear
     **Arguments:** `features` — an array with one row for each example; `targets` — one number, or one row, for each;
     `predictions` — of the network that is judged, of the same shape.
     """
-    x = np.asarray(as_floats("features", features, "an array with one row for each example", ndim=2), np.float64)
+    x = as_float64("features", features, "an array with one row for each example", ndim=2)
     wanted = _rows("targets", targets, len(x))
     own = None
     if predictions is not None:
@@ -276,7 +276,7 @@ def linear_floor(features: Any, targets: Any, predictions: Any = None) -> Linear
 
 def _rows(name: str, values: Any, count: int) -> np.ndarray:
     expected = f"one number, or one row, for each of the {count} examples"
-    array = np.asarray(as_floats(name, values, expected), np.float64)
+    array = as_float64(name, values, expected)
     if array.ndim not in (1, 2) or len(array) != count:
         raise InputError(name, f"shape {array.shape}", expected)
     return array.reshape(count, -1)

@@ -32,7 +32,7 @@ import optax
 from jaxtyping import Array, Float
 
 from ..core import loop, trees
-from ..core.errors import InputError, check_count, check_flag, check_nonnegative, in_one_line
+from ..core.errors import InputError, check_count, check_flag, check_nonnegative, in_one_line, warn
 from ..core.inputs import as_floats
 from ..core.optimizer import optimizer
 from ..core.problem import Problem
@@ -45,6 +45,7 @@ from ..parts.scaling import warn_if_unscaled
 __all__ = ["QuadraticFit", "QuadraticNetwork", "quadratic_network"]
 
 _CLOSE, _ROUNDING = 0.1, 1e-4  # the largest gap of a success: a share of the value and the gain, or of the baseline
+_DOMINANT, _UNEXPLAINED = 4.0, 0.03  # the first singular value over the second, and the loss over that of the mean
 Loss = Callable[[Array, Array], Array]
 
 
@@ -173,8 +174,9 @@ def quadratic_network(
     - `units`: by default ⌈√(2n)⌉, or d where that is less: enough for the guarantee.
     - `weight_decay`: λ; by default a hundredth of the least λ for which all weights vanish.
     - `steps`: the most steps of L-BFGS; `key`: of the start.
-    - `standardize`: whether the decay is that of the weights of columns with a root mean square of 1. Without it there
-      is a warning where the columns are uneven. The weights are in the units of `X` either way.
+    - `standardize`: whether the decay is that of the weights of whitened inputs, with the identity as their second
+      moment. Without it there is a warning where units or means decide the answer.
+      The weights are in the units of `X` either way.
 
     **Raises:** `InputError` for data and numbers that cannot be used.
     """
@@ -183,16 +185,16 @@ def quadratic_network(
     units = min(math.ceil(math.sqrt(2 * n)), d) if units is None else units
     check_count("units", units, 1)
     check_count("steps", steps, 1)
-    # Entries of size 1, whatever the units of X: the weights are divided by the same number in the end.
-    unit = math.sqrt(float(np.mean(np.square(problem.inputs, dtype=float)))) or 1.0
-    decay, warnings = problem.weight_decay / unit**2, ()
     check_flag("standardize", standardize)
-    if standardize or weight_decay == 0:  # without a decay the units of a column change nothing
-        sizes = np.sqrt(np.mean(np.square(np.asarray(problem.inputs), dtype=float), axis=0))
-        unit, decay = np.where(sizes > 0, sizes, 1).astype(problem.inputs.dtype), problem.weight_decay
+    # Entries of size 1, whatever the units of X: the weights are mapped back in the end.
+    inputs = as_float64("X", X, "a real array of shape (n, d), an example a row")
+    unit = math.sqrt(float(np.mean(inputs**2))) or 1.0
+    back, decay, warnings = np.eye(d) / unit, problem.weight_decay / unit**2, ()
+    if standardize or weight_decay == 0:  # without a decay the units change nothing
+        back, decay = _whitening(inputs), problem.weight_decay
     else:
         warnings = warn_if_unscaled("X", X)
-    rows = problem.inputs / unit
+    rows = (inputs @ back).astype(problem.inputs.dtype)
     if weight_decay is None:
         slope = QuadraticNetwork(rows, y, 0.0, loss).slope(jnp.zeros((1, d), rows.dtype))
         decay = 0.02 * max(-float(np.linalg.eigvalsh(np.asarray(slope))[0]), 0.0)
@@ -206,4 +208,27 @@ def quadratic_network(
     sizes = np.linalg.svd(np.asarray(run.x, float), compute_uv=False)
     rank = int(np.sum(sizes > 1e-3 * max(sizes[0], size)))
     value, gap, baseline = float(run.value), float(problem.gap(run.x)), float(problem.value(0 * start))
-    return QuadraticFit(np.asarray(run.x / unit), value, gap, rank, run.status, baseline, warnings)
+    if weight_decay is None and not (standardize or warnings) and _is_decided_by_decay(problem, run.x):
+        warnings = ("X: a mean or an outlier sets the default decay, which hides the rest; pass standardize=True",)
+        warn(warnings[0])
+    weights = (np.asarray(run.x) @ back.T).astype(rows.dtype)
+    return QuadraticFit(weights, value, gap, rank, run.status, baseline, warnings)
+
+
+def _whitening(inputs: Float[np.ndarray, "n d"]) -> Float[np.ndarray, "d d"]:
+    """The matrix that gives the inputs the identity as their second moment, within their span."""
+    sizes = np.sqrt(np.mean(inputs**2, axis=0))
+    sizes = np.where(sizes > 0, sizes, 1)
+    _, singular, right = np.linalg.svd(inputs / sizes / math.sqrt(len(inputs)), full_matrices=False)
+    seen = singular > max(inputs.shape) * np.finfo(float).eps * singular[0]
+    return right[seen].T / singular[seen] @ right[seen] / sizes[:, None]
+
+
+def _is_decided_by_decay(problem: QuadraticNetwork, weights: Float[Array, "units d"]) -> bool:
+    """Whether one direction of the inputs is far larger than the others, and much of the targets is not explained."""
+    singular = np.linalg.svd(np.asarray(problem.inputs, float), compute_uv=False)
+    if len(singular) < 2 or singular[0] <= _DOMINANT * singular[1]:
+        return False
+    guesses = predict(weights, problem.inputs), jnp.full_like(problem.targets, np.mean(problem.targets))
+    own, trivial = (float(jnp.mean(problem.loss(guess, problem.targets))) for guess in guesses)
+    return own > _UNEXPLAINED * trivial

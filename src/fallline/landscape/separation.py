@@ -12,9 +12,9 @@ from jaxtyping import Bool, Float
 from scipy.linalg import solve_triangular
 from scipy.optimize import linprog
 
-from ..core.errors import RunError
+from ..core.errors import InputError
 
-__all__ = ["feasible_point", "shortest_point"]
+__all__ = ["feasible_point", "shortest_point", "too_uneven"]
 
 _EPS = np.finfo(float).eps
 _CHANGES = 50  # of the active set, for each row and each column
@@ -40,10 +40,12 @@ def feasible_point(rows: Rows, least: Float[np.ndarray, " n"], exact: Bool[np.nd
     return found.x / singular[seen] @ right[seen] / units if found.success else None
 
 
-def shortest_point(rows: Rows, least: Float[np.ndarray, " n"], exact: Bool[np.ndarray, " n"], w: Vector) -> Vector:
+def shortest_point(
+    argument: str, rows: Rows, least: Float[np.ndarray, " n"], exact: Bool[np.ndarray, " n"], w: Vector
+) -> Vector:
     """The w of least Euclidean norm, from one that meets the constraints. Rows that are `exact` are independent.
 
-    **Raises:** `RunError` where rounding errors keep it from ending.
+    **Raises:** `InputError` for the `argument` that the rows came from, where rounding errors keep it from ending.
     """
     order = np.argsort(-np.max(np.abs(rows), axis=0))  # large columns first: then QR is accurate for small ones too
     rows, w, active = rows[:, order], w[order], exact.copy()
@@ -65,4 +67,11 @@ def shortest_point(rows: Rows, least: Float[np.ndarray, " n"], exact: Bool[np.nd
             w, active[np.flatnonzero(active)[np.argmin(multipliers)]] = target, False
         else:
             return target[np.argsort(order)]
-    raise RunError("there is a solution, but in these units 64 bits do not find the best: center and scale the columns")
+    raise too_uneven(argument)
+
+
+def too_uneven(argument: str) -> InputError:
+    """The error for a problem that has a solution, which was not found."""
+    return InputError(
+        argument, "separable data whose best margin 64 bits do not resolve", "centered and scaled columns"
+    )

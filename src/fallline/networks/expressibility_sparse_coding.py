@@ -37,7 +37,7 @@ from scipy.linalg import block_diag
 
 from ..core import trees
 from ..core.errors import InputError, check_count, check_finite_number, check_nonnegative
-from ..core.inputs import as_floats
+from ..core.inputs import as_float64, as_floats
 from ..parts.dense import DenseNetwork
 from .constructions import affine_map, after, composed, relu_layers
 
@@ -62,7 +62,7 @@ def piecewise_linear_network(
     check_finite_number("left_slope", left_slope)
     check_finite_number("right_slope", right_slope)
     places = _increasing("knots", knots)
-    heights = np.asarray(as_floats("values", values, "a number for each knot", ndim=1), np.float64)
+    heights = as_float64("values", values, "a number for each knot", ndim=1)
     if heights.shape != places.shape:
         raise InputError("values", trees.describe(heights), f"{len(places)} numbers, one for each knot")
     slopes = np.concatenate([[left_slope], np.diff(heights) / np.diff(places), [right_slope]])
@@ -133,7 +133,7 @@ def least_units(width: int, depth: int, layers: int) -> float:
 
 
 def _increasing(name: str, given: Any) -> Float[np.ndarray, " n"]:
-    values = np.asarray(as_floats(name, given, "increasing numbers", ndim=1), np.float64)
+    values = as_float64(name, given, "increasing numbers", ndim=1)
     if (np.diff(values) <= 0).any():
         raise InputError(name, values, "increasing numbers")
     return values

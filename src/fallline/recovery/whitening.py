@@ -17,7 +17,7 @@ from scipy.linalg import solve_triangular
 from ..core.errors import is_traced
 from .operators import Dense, Operator
 
-__all__ = ["with_even_columns"]
+__all__ = ["even_columns", "with_even_columns"]
 
 _UNEVEN = 4.0  # the largest ratio of two columns' norms
 _STEEPER = 2.0  # the largest eigenvalue of AᴴA may be so many times that of a random matrix
@@ -33,16 +33,23 @@ def with_even_columns(op: Operator, solve: Callable[[Operator], Any], options: d
     is_watched = any(options.get(name) is not None for name in ("callback", "checkpoint"))
     if is_watched or not isinstance(op, Dense) or op.is_complex or is_traced(op):
         return solve(op)
-    rows = np.asarray(op.rows)
-    if len(rows) < rows.shape[1] or not _is_uneven(rows):
+    rows, back = even_columns(np.asarray(op.rows))
+    if back is None:
         return solve(op)
-    basis, triangle = np.linalg.qr(rows.astype(np.float64))
-    if np.any(np.abs(np.diag(triangle)) <= _DEPENDENT * np.finfo(float).eps * np.linalg.norm(triangle, axis=0)):
-        return solve(op)
-    found = solve(Dense(np.where(rows.any(axis=1, keepdims=True), basis, 0).astype(rows.dtype), op.signal))
-    back = solve_triangular(triangle, np.eye(len(triangle)))
+    found = solve(Dense(rows, op.signal))
     z = found.x if is_traced(found.x) else np.asarray(found.x)
     return dataclasses.replace(found, x=(z.reshape(-1) @ back.T).reshape(z.shape).astype(z.dtype))
+
+
+def even_columns(rows: np.ndarray) -> tuple[np.ndarray, np.ndarray | None]:
+    """Q and R⁻¹ of a real matrix; or itself and None, where it is even enough or has dependent columns."""
+    if len(rows) < rows.shape[1] or not _is_uneven(rows):
+        return rows, None
+    basis, triangle = np.linalg.qr(rows.astype(np.float64))
+    if np.any(np.abs(np.diag(triangle)) <= _DEPENDENT * np.finfo(float).eps * np.linalg.norm(triangle, axis=0)):
+        return rows, None
+    basis = np.where(rows.any(axis=1, keepdims=True), basis, 0)  # rows of zeros are no measurements
+    return basis.astype(rows.dtype), solve_triangular(triangle, np.eye(len(triangle)))
 
 
 def _is_uneven(rows: np.ndarray) -> bool:

@@ -43,7 +43,7 @@ def _errors(track: Track, networks: Any, data: Any, repeats: int, paths: tuple[i
     """Root mean square errors over V, for each network and number of paths."""
     found: dict[str, Any] = {"paths": list(np.geomspace(100, 6400, len(paths)))}
     for network in track(networks, "networks"):
-        size = float(jnp.sqrt(jnp.mean(network(data) ** 2)))
+        size = float(jnp.sqrt(jnp.mean(jnp.var(network(data), axis=0))))
         errors = []
         for count in paths:
             drawn = [sample_sparse(network, count, data, repeats=1, systematic=False, key=k) for k in range(repeats)]

@@ -23,7 +23,8 @@ Guarantee: for Gaussian codes and m ≳ s² μ² κ² max(K, N) log⁸ m, κ the
 the error falls like (1 − η/(16κ))ᵗ, down to a multiple of the noise. The powers of the logarithm are not verified.
 
 Departures: those of `blind_deconvolution`. So the step size of theory, of the order 1/s, is not needed: η begins at
-0.5 and is smaller only after a step that failed.
+0.5 and is smaller only after a step that failed. Real matrices with uneven or correlated columns are made orthogonal
+first, unless a start is given.
 
 Use it for short packets that several devices send at once, without pilots that measure their channels: each source is
 found up to one complex factor, which a single known symbol settles. Codes must differ; their order is that of the
@@ -50,6 +51,7 @@ from ...core.setup import check_key
 from ...core.status import Ending, Status
 from ..losses import modulus, times
 from ..recover import Recovered, run
+from ..whitening import even_columns
 from .bilinear import Convolutions, Pair, as_pair, by_source, sizes
 from .pair_descent import PairDescent, PairFit, PairSubgradient
 
@@ -168,6 +170,10 @@ def nonconvex_demixing(
         raise InputError("data", trees.describe(data), f"shape {shape} for masks, or {shape[:1]} for matrices")
     if not is_traced(data) and not np.any(np.asarray(data)):
         raise InputError("data", "all zeros", "data of a signal other than 0")
+    backs: list[Any] = []
+    if isinstance(init, str) and not (masked or is_traced(codes) or jnp.iscomplexobj(codes)):
+        matrices, backs = map(list, zip(*map(even_columns, np.asarray(codes)), strict=True))
+        codes = np.stack(matrices)
     op = Convolutions(codes, taps, masked=masked, is_real=not (jnp.iscomplexobj(codes) or jnp.iscomplexobj(data)))
     unknowns = len(codes) * (math.prod(op.taps) + math.prod(op.signal) - 1)
     if undetermined := _is_undetermined(data.size, unknowns, math.prod(op.taps)):
@@ -179,6 +185,9 @@ def nonconvex_demixing(
     fit: Any = problem  # `run` asks a problem for its misfit alone
     found = run(fit, x0, solver, noise=noise, stop="auto", steps=steps)
     x, mu = _finished(op, found.x, unit)
+    if any(back is not None for back in backs):
+        signals = [z if back is None else back.astype(codes.dtype) @ z for back, z in zip(backs, x.signal, strict=True)]
+        x = Pair(x.filter, jnp.stack(signals))
     status = found.status
     if undetermined:
         code = jnp.where(status.converged, int(Ending.UNCERTIFIED), status.code)
