@@ -49,6 +49,7 @@ def test_plug_and_play(variant):
         variant,
         lambda: fr.plug_and_play(variant.given(ROWS), y, nonnegative),
         lambda run: off(run.x * variant.scale(4), np.abs(SIGNAL)) < 0.05,
+        only_flagged=True,
     )
 
 

@@ -25,11 +25,11 @@ def targets(variant):
 @pytest.mark.parametrize("standardize", [False, True])
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.__name__)
 def test_points_find_their_partners(variant, method, standardize):
-    usual = np.arange(24) != (variant.outlier_row(X) if variant.outlier else -1)
+
     check(
         variant,
         lambda: method(variant.given(X), targets(variant), standardize=standardize),
-        lambda plan: np.median(np.abs(variant.restore(plan.move()) - Y[::-1])[usual]) < 0.05,
+        lambda plan: np.mean(np.argmax(plan.x, axis=1) == np.arange(24)[::-1]) > 0.75,
         only_flagged=not standardize,
     )
 

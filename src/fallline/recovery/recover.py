@@ -46,22 +46,18 @@ class Recovered(Solution, Result):
 
     **Fields:** `misfit` — the relative error of the fit, ‖A(x) − y‖ / ‖y‖; see `Recovery.misfit`. `baseline` — that of
     the mean of the data. `is_final` — whether the answer explains the data and further steps would not change it: then
-    the run is a success at its step limit too. `doubts` — the warnings about the data.
+    the run is a success at its step limit too.
     """
 
     misfit: Any = None
     baseline: Any = 1.0
     is_final: Any = False
-    doubts: tuple[str, ...] = eqx.field(static=True, default=())
+    warnings: tuple[str, ...] = eqx.field(static=True, default=())
 
     @property
     def success(self) -> Any:
         is_early = (self.status.code[..., None] == _EARLY).any(axis=-1)
         return flag(self.status.converged | (is_early & self.is_final))
-
-    @property
-    def warnings(self) -> tuple[str, ...]:
-        return self.doubts
 
     @property
     def quality(self) -> Quality | None:

@@ -18,7 +18,7 @@ from ..core.errors import is_traced
 from .blocks import by_blocks, row_sums
 from .cost import Cost, Matrix, SquaredDistances
 
-__all__ = ["BLURRED", "EXTREME", "independent_cost", "is_concrete", "needed_cost", "usual_range"]
+__all__ = ["BLURRED", "EXTREME", "independent_cost", "is_concrete", "needed_cost", "usual_range", "without_offset"]
 
 EXTREME = 8.0  # a range so many times the usual one is set by extreme costs
 BLURRED = (
@@ -33,6 +33,17 @@ _JUMP, _BELOW = 10.0, 0.05  # so are those above a jump by this factor, with at 
 def is_concrete(cost: Cost) -> bool:
     """Whether these are the costs of one problem, outside `jit`."""
     return not is_traced(cost) and not np.ndim(cost.scale)
+
+
+def without_offset(cost: Cost) -> tuple[Cost, float]:
+    """A matrix less its least entry where that is far larger than its range, whose digits it would take; and that."""
+    if not isinstance(cost, Matrix) or not is_concrete(cost):
+        return cost, 0.0
+    entries = np.asarray(cost.entries)
+    least = entries.min()
+    if abs(least) <= EXTREME * (entries.max() - least):
+        return cost, 0.0
+    return Matrix(cost.scale, jnp.asarray(entries - least), cost.turned), float(cost.scale * least)
 
 
 def usual_range(cost: Cost) -> float:

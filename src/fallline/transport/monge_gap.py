@@ -230,7 +230,7 @@ def _frame(x: np.ndarray, y: np.ndarray, power: float, form: str, on_sphere: boo
     source, target = (a.mean(axis=0, dtype=np.float64).astype(a.dtype) for a in (x, y))
     narrow, wide = np.sqrt(np.mean((x - source) ** 2)), np.sqrt(np.mean((y - target) ** 2))
     if not narrow > 1e-6 * np.max(np.abs(source)):
-        raise InputError("x", f"{len(x)} times nearly the same point", "points that vary")
+        raise InputError("x", f"{len(x)} times nearly the same point", "points that vary, at the precision of the run")
     if on_sphere:
         source, target, narrow, wide = np.zeros_like(source), np.zeros_like(target), 1.0, 1.0
     spreads = narrow, wide if wide > 0 else narrow

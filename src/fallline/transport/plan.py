@@ -43,7 +43,8 @@ class Plan(eqx.Module, Result):
 
     **Fields:** `kernel`, the costs times η; `u`, `v`, with P_ij = exp(u_i + v_j − ηC_ij); `a`, `b`, the sums that
     the rows and columns should have; `eta`; `tolerance`, the marginal error that was to be reached, and the `steps`
-    that were taken. It is a `Result` whose `x` is the dense matrix, and a success if its sums are right.
+    that were taken; `offset`, a constant that was taken out of the costs in `kernel` where it is large.
+    It is a `Result` whose `x` is the dense matrix, and a success if its sums are right.
 
     It can be made and used inside `jit` and `vmap`, and differentiates in costs, points and weights.
     """
@@ -56,6 +57,7 @@ class Plan(eqx.Module, Result):
     eta: Float[Array, ""]
     tolerance: Any = eqx.field(default=_USABLE, kw_only=True)
     steps: Any = eqx.field(default=0, kw_only=True)
+    offset: Any = eqx.field(default=0.0, kw_only=True)
 
     @property
     def x(self) -> Float[Array, "n m"]:
@@ -82,8 +84,13 @@ class Plan(eqx.Module, Result):
     def quality(self) -> Quality | None:
         if not is_concrete(self.kernel):
             return None
-        baseline = independent_cost(self.kernel, self.a, self.b) / self.eta
+        baseline = independent_cost(self.kernel, self.a, self.b) / self.eta + self._fixed_cost
+
         return Quality("cost", float(self.cost), float(baseline), "the independent plan")
+
+    @property
+    def _fixed_cost(self) -> Float[Array, ""]:
+        return self.offset * jnp.sum(self.a)
 
     @property
     def _error(self) -> Array:
@@ -97,22 +104,32 @@ class Plan(eqx.Module, Result):
     @property
     def T(self) -> Plan:
         """The plan from the targets to the sources."""
-        return Plan(self.kernel.T, self.v, self.u, self.b, self.a, self.eta, tolerance=self.tolerance, steps=self.steps)
+        return Plan(
+            self.kernel.T,
+            self.v,
+            self.u,
+            self.b,
+            self.a,
+            self.eta,
+            tolerance=self.tolerance,
+            steps=self.steps,
+            offset=self.offset,
+        )
 
     @property
     def potentials(self) -> tuple[Float[Array, " n"], Float[Array, " m"]]:
         """x and y, in units of the costs."""
-        return (self.u + 1) / self.eta, self.v / self.eta
+        return (self.u + 1) / self.eta + self.offset, self.v / self.eta
 
     @property
     def value(self) -> Float[Array, ""]:
         """The least value ⟨P, C⟩ + (1/η) Σ P_ij log P_ij. Its derivative costs one pass over the plan."""
-        return _dual(self.kernel, self.a, self.b, self.u, self.v) / self.eta
+        return _dual(self.kernel, self.a, self.b, self.u, self.v) / self.eta + self._fixed_cost
 
     @property
     def cost(self) -> Float[Array, ""]:
         """⟨P, C⟩, what the transport costs. Its derivative solves a linear system; that of `value` does not."""
-        return self.kernel.total(self.u, self.v)[0] / self.eta
+        return self.kernel.total(self.u, self.v)[0] / self.eta + self._fixed_cost
 
     @property
     def marginal_error(self) -> Float[Array, ""]:

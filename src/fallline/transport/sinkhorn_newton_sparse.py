@@ -45,7 +45,7 @@ from jaxtyping import Array, Float, Int
 
 from ..core.errors import InputError, check_count, check_flag, check_positive, is_traced, warn
 from .cost import Cost
-from .cost_range import BLURRED, EXTREME, is_concrete, needed_cost, usual_range
+from .cost_range import BLURRED, EXTREME, is_concrete, needed_cost, usual_range, without_offset
 from .groups import alike, continued, few, refined
 from .inputs import costs_of, count, in_units, real, weights
 from .newton import Iterate, Kept, newton_step
@@ -134,6 +134,7 @@ def sinkhorn_newton_sparse(
     **Raises:** `InputError` for arguments that cannot be used.
     """
     given, unscaled = in_units(costs_of(x, y, cost), x, standardize)
+    given, offset = without_offset(given)
     has_default_eta, eta = eta is None, _ETA if eta is None else eta
     check_positive("eta", eta)
     sharpest = _BLURRED / jnp.finfo(given.scale.dtype).eps
@@ -171,7 +172,10 @@ def sinkhorn_newton_sparse(
         if not is_traced(found):
             found = [*found[:2], *(trace[: int(found[0]) + 1] for trace in found[2:])]
         scaled = eta * real(1 / span, p)
-        kernel, notes = given.times(scaled), {"has_default_eta": has_default_eta, "unscaled": unscaled}
+        kernel, notes = (
+            given.times(scaled),
+            {"has_default_eta": has_default_eta, "unscaled": unscaled, "offset": offset},
+        )
         return NewtonPlan(
             kernel, *follow(kernel, a, b, u, v), a, b, scaled, *found, tolerance=goal, steps=found[0], **notes
         )

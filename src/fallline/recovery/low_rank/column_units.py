@@ -40,4 +40,4 @@ def warn_of_units(argument: str, found: Recovered, sizes: Sizes, names: Any = No
     more = f" and {len(large) - _NAMED} more" if len(large) > _NAMED else ""
     message = f"{argument}: in these units {listed}{more} outweigh the other columns; pass standardize=True"
     warn(message)
-    return dataclasses.replace(found, doubts=(*found.doubts, message))
+    return dataclasses.replace(found, warnings=(*found.warnings, message))

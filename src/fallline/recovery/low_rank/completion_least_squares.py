@@ -77,14 +77,19 @@ class CompletionLeastSquares(Solver):
 
 
 def _solve_rows(pattern: Any, data: Any, other: Float[Array, "n2 r"], ridge: Array) -> Float[Array, "n1 r"]:
-    """For each row, the ridge regression of its entries on the matching rows of the other factor."""
+    """For each row, the ridge regression of its entries on the matching rows of the other factor.
+
+    It is solved for an orthonormal basis of that factor, whose Gram matrices do not square its condition number.
+    """
     r = other.shape[1]
+    basis, triangle = jnp.linalg.qr(jnp.concatenate([other, jnp.sqrt(ridge) * jnp.eye(r, dtype=other.dtype)]))
+    other, penalty = basis[:-r], basis[-r:].T @ basis[-r:]
     i, j = np.tril_indices(r)
     place = np.zeros((r, r), int)
     place[i, j] = place[j, i] = np.arange(len(i))
     products = pattern(other[:, i] * other[:, j])
-    grams = products[:, place.reshape(-1)].reshape(-1, r, r) + ridge * jnp.eye(r, dtype=other.dtype)
-    return _solve_all(grams, data(other))
+    grams = products[:, place.reshape(-1)].reshape(-1, r, r) + penalty
+    return jax.scipy.linalg.solve_triangular(triangle, _solve_all(grams, data(other)).T).T
 
 
 def _solve_all(grams: Float[Array, "n r r"], targets: Float[Array, "n r"]) -> Float[Array, "n r"]:
