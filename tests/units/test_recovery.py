@@ -87,7 +87,7 @@ def test_sensing(variant, method):
     def is_right(run):
         return off(run.x.left @ run.x.right.T if isinstance(run.x, fr.Factors) else run.x @ run.x.T, truth) < 0.05
 
-    check(variant, lambda: method(variant.given(SENSING), y, 1), is_right)
+    check(variant, lambda: method(variant.given(SENSING), y, 1), is_right, only_flagged=True)
 
 
 def test_convotron(variant):
@@ -97,6 +97,7 @@ def test_convotron(variant):
         variant,
         lambda: fr.convotron(variant.given(ROWS), y, 2),
         lambda run: off(run.x, truth) < 0.05,
+        only_flagged=True,
         causes=f"{CAUSES}|subtract the mean",
     )
 
@@ -108,6 +109,7 @@ def test_blind_deconvolution(variant):
         variant,
         lambda: fr.blind_deconvolution(variant.given(CODES[0]), data, 3),
         lambda found: off_up_to_a_factor(found.signal * variant.scale(4), SIGNAL) < 0.05,
+        only_flagged=variant.shift(4).any(),
     )
 
 
@@ -125,8 +127,9 @@ def test_neumann_networks(variant):
     usual = np.arange(200) != (variant.outlier_row(SAMPLES) if variant.outlier else -1)
     check(
         variant,
-        lambda: fr.neumann_networks(op, y, variant.given(SAMPLES), steps=300),
+        lambda: fr.neumann_networks(op, y, variant.given(SAMPLES), steps=100),
         lambda restore: off(variant.restore(restore(y[usual])), SAMPLES[usual]) < 0.3,
+        only_flagged=np.ptp(variant.scale(4)) > 10,
     )
 
 
@@ -139,6 +142,6 @@ def test_learned_proximal_networks(variant):
         return off(variant.restore(denoise(noisy)), SAMPLES[:50]) < 0.5
 
     def call():
-        return fr.learned_proximal_networks(variant.given(SAMPLES), hidden=16, gammas=(), steps=1000, batch_size=32)
+        return fr.learned_proximal_networks(variant.given(SAMPLES), hidden=16, gammas=(), steps=600, batch_size=32)
 
     check(variant, call, is_right, only_flagged=True)

@@ -59,7 +59,7 @@ from .trivial import BesideMean, beside_mean
 
 __all__ = ["OneFilter", "convotron", "filter_from_moments", "patch_indices"]
 
-_SINGULAR = 1e-10  # eigenvalues of P below this share of the largest count as 0
+_SINGULAR = 8  # machine epsilons: a smaller singular value of the patches' sums, in even units, counts as 0
 _SKEWED = 6.0  # standard errors by which a mean may be off 0 before a warning, with more inputs than these
 _FEW = 30
 
@@ -143,14 +143,17 @@ class OneFilter(EmpiricalRisk):
         rows = jnp.asarray(inputs).reshape(n, -1)
         cut = rows[:, self.places]
         sums = cut[:, 0] if first_alone else jnp.sum(cut, axis=1)
-        values = np.linalg.eigvalsh(np.asarray(sums, float).T @ np.asarray(sums, float) / n)
-        if (unseen := int(np.sum(values <= _SINGULAR * values[-1]))) or values[-1] == 0:
-            got = f"{n} inputs whose patches leave out {unseen} of {len(values)} directions of the filter"
-            raise InputError("X", got, "more inputs, which vary in all of them")
+        triangle = np.linalg.qr(np.asarray(sums, float), mode="r")
+        norms = np.linalg.norm(triangle, axis=0)
+        rank = np.linalg.matrix_rank(triangle / np.where(norms > 0, norms, 1), _SINGULAR * jnp.finfo(sums.dtype).eps)
+        if unseen := len(norms) - int(rank):
+            got = f"{n} inputs whose patches leave out {unseen} of {len(norms)} directions of the filter"
+            raise InputError("X", got, "more inputs, which vary in all of them at the precision of the run")
+        largest = np.linalg.norm(triangle, 2) ** 2 / n
         _warn_of_center(np.asarray(rows))
         super().__init__((cut, sums, targets), batch_size, lower_bound=0.0)
         # As arrays, so that other numbers compile nothing.
-        self.leak, self.largest = (np.asarray(a, trees.real_dtype(sums)) for a in (leak, values[-1]))
+        self.leak, self.largest = (np.asarray(a, trees.real_dtype(sums)) for a in (leak, largest))
 
     def predict(self, x: Float[Array, ...], patches: Float[Array, "n k r"]) -> Float[Array, " n"]:
         """f_w of inputs that are cut into patches: `X.reshape(len(X), -1)[:, problem.places]`."""
@@ -228,7 +231,7 @@ def filter_from_moments(problem: OneFilter) -> Float[np.ndarray, ...]:
     if not isinstance(problem, OneFilter):
         raise InputError("problem", type(problem).__name__, "a OneFilter problem")
     _, sums, y = (np.asarray(a, float) for a in problem.data)
-    found = 2 * len(problem.places) / (1 + float(problem.leak)) * np.linalg.solve(sums.T @ sums, sums.T @ y)
+    found = 2 * len(problem.places) / (1 + float(problem.leak)) * np.linalg.lstsq(sums, y, rcond=0)[0]
     return found.reshape(problem.filter_shape)
 
 

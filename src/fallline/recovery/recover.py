@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable
 from typing import Any
 
@@ -29,7 +30,7 @@ from .losses import Loss
 from .operators import as_operator
 from .problem import Recovery
 from .structures import PSD, Structure, TwoFactors, Vector
-from .whitening import with_even_columns
+from .whitening import warn_if_uneven, with_even_columns
 
 __all__ = ["Recovered", "begin", "default_solver", "default_stop", "judged", "recover", "run"]
 
@@ -150,6 +151,8 @@ def run(
     if isinstance(stop, str) and stop == "auto" and isinstance(solver, Solver):
         stop = solver.stopping() and default_stop(problem)  # a solver without a rule ends by its own test
     found = judged(problem, loop.run(problem, x0, solver, stop=stop, throw=throw, **options), noise)
+    if isinstance(getattr(problem, "structure", None), PSD | TwoFactors):
+        found = dataclasses.replace(found, warnings=(*found.warnings, *warn_if_uneven(problem.op)))
     if throw:
         found.raise_for_status()
     return found

@@ -14,13 +14,14 @@ from typing import Any
 import numpy as np
 from scipy.linalg import solve_triangular
 
-from ..core.errors import is_traced
+from ..core.errors import is_traced, warn
 from .operators import Dense, Operator
 
-__all__ = ["even_columns", "with_even_columns"]
+__all__ = ["even_columns", "warn_if_uneven", "with_even_columns", "with_small_mean"]
 
 _UNEVEN = 4.0  # the largest ratio of two columns' norms
 _STEEPER = 2.0  # the largest eigenvalue of AᴴA may be so many times that of a random matrix
+_HIDDEN = 1e3  # the ratio of two columns' norms from which on the smaller one is hardly measured
 _POWER = 6  # steps of the power method
 _DEPENDENT = 100.0  # machine epsilons, below which the part of a column that is its own is lost
 
@@ -50,6 +51,39 @@ def even_columns(rows: np.ndarray) -> tuple[np.ndarray, np.ndarray | None]:
         return rows, None
     basis = np.where(rows.any(axis=1, keepdims=True), basis, 0)  # rows of zeros are no measurements
     return basis.astype(rows.dtype), solve_triangular(triangle, np.eye(len(triangle)))
+
+
+def with_small_mean(op: Operator, y: Any) -> tuple[Operator, Any]:
+    """Linear equations with the same exact solutions, whose mean is no larger than that of random ones.
+
+    Unlike `even_columns` this leaves the signal as it is, so that it keeps its rank.
+    """
+    if not isinstance(op, Dense) or op.is_complex or is_traced((op, y)) or np.shape(y) != op.out_shape:
+        return op, y
+    rows = np.asarray(op.rows)
+    mean, squares = rows.mean(axis=0, dtype=np.float64), np.einsum("mn,mn->", rows, rows, dtype=np.float64)
+    if len(rows) ** 2 * (mean @ mean) <= _UNEVEN**2 * squares or not rows.any(axis=1).all():
+        return op, y
+    centered, data = rows - mean, np.asarray(y, np.float64)
+    share = float(np.linalg.norm(centered) / np.linalg.norm(mean)) / len(rows)
+    if share == 0:
+        return op, y
+    data = data - data.mean() + share * data.mean()
+    return Dense((centered + share * mean).astype(rows.dtype), op.signal), data.astype(y.dtype)
+
+
+def warn_if_uneven(op: Operator) -> tuple[str, ...]:
+    """Warn where a matrix measures some coordinates of a signal far less than others, and give the warning."""
+    if not isinstance(op, Dense) or op.is_complex or is_traced(op):
+        return ()
+    rows = np.asarray(op.rows)
+    norms = np.sqrt(np.einsum("mn,mn->n", rows, rows, dtype=np.float64))
+    if not norms.max() > _HIDDEN * norms[norms > 0].min():
+        return ()
+    largest = [int(k) for k in np.unravel_index(np.argmax(norms), op.shape)]
+    message = f"op: by its units or an outlier, entry {largest} hides others, which a small misfit says little about"
+    warn(message)
+    return (message,)
 
 
 def _is_uneven(rows: np.ndarray) -> bool:

@@ -47,10 +47,12 @@ import math
 from collections.abc import Callable
 from typing import Any
 
+import numpy as np
 import optax
 from jaxtyping import Array, PyTree
 
-from ...core.errors import InputError, check_choice, check_flag, check_nonnegative, check_positive, warn
+from ...core.errors import InputError, check_choice, check_flag, check_nonnegative, check_positive, is_traced, warn
+from ...core.inputs import as_floats
 from ...core.optimizer import optimizer
 from ...core.solver import Solver
 from ...core.stopping import StoppingRule
@@ -59,6 +61,7 @@ from ..problem import Recovery
 from ..recover import Recovered, recover
 from ..starts import random
 from ..structures import PSD, TwoFactors, degrees_of_freedom
+from ..whitening import with_small_mean
 from .alternating_least_squares import alternating_least_squares
 from .scaled_gradient import scaled_gradient
 from .singular_value_projection import singular_value_projection
@@ -117,6 +120,7 @@ def matrix_sensing(
       `"projection"` nor `"alternating"`.
     - `init`: `"spectral"`; `"random"`, small normal entries; a function `(problem, key) -> x0`; or a point.
     - `step_size`: for the first three methods; each has its default. It does not depend on the units of the data.
+      Unless it is given, a large mean of the measurement matrices is scaled down, with that of `y`.
     - `balance`: λ; see the module's docstring for the default.
     - `noise`, `steps`, `stop`, `key`, `options`: as for `recover`.
 
@@ -136,6 +140,9 @@ def matrix_sensing(
     if step_size is not None:
         check_positive("step_size", step_size)
     op = as_operator(op)
+    if step_size is None:
+        y = as_floats("y", y, "a real floating array", finite=False)
+        op, y = with_small_mean(op, y) if is_traced(y) or np.isfinite(y).all() else (op, y)
     small = isinstance(init, str) and init == "random"
     if balance is None:
         balance = 0.5 if method in _BALANCED and not small else 0.0
