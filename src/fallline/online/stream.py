@@ -79,6 +79,7 @@ class Played(Result):
     @property
     def success(self) -> bool:
         own, best, first = self._means(len(self.losses) // 2)
+        best = min(best, first)
         return own - best <= max(_LEARNED * (first - best), 0.1 * abs(best))
 
     @property
@@ -155,6 +156,7 @@ def play_stream(loss: Callable[..., Any], x0: PyTree, data: PyTree, learner: Lea
     regret, gap = float(np.sum((losses - there)[counted])), float(found.gap)
     at_most = regret + gap if counted.all() else math.inf
     is_exact = is_stationary or gap <= _EXACT * min(abs(regret), abs(float(np.sum(there[counted]))))
+    is_exact = is_exact and not np.sum((there - start)[counted]) > _EXACT * abs(np.sum(there[counted]))
     return Played(points, losses, found.best, there, start, regret, at_most, int(state.rounds.skipped), state, is_exact)
 
 

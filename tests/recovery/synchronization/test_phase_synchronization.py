@@ -167,7 +167,7 @@ def test_the_loop_alone_inside_jit_and_with_functions_that_do_not_fit(x64):
 
     run = jax.jit(lambda x: projected_power(doubled, unit_entries, x))(np.array([3.0, -2.0]))
     np.testing.assert_array_equal(run.x, [1, -1])
-    assert str(run) == "settled at step 1, which changed x by 0.0e+00 of its length"
+    assert str(run).splitlines()[0] == "settled at step 1, which changed x by 0.0e+00 of its length" and run.success
     with pytest.raises(fl.InputError, match=r"^project: got a function to float64\[1\]; expected one to float64\[2\]"):
         projected_power(doubled, lambda x: x[:1], np.ones(2))
     assert not np.isnan(projected_power(lambda x: x * np.nan, unit_entries, np.ones(2)).x).any()

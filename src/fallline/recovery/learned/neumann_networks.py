@@ -192,7 +192,8 @@ class Restorer(Result):
 
     @property
     def success(self) -> bool:
-        return self.error < self.mean_error and self.error <= self.wiener_error + _BEHIND * self.mean_error
+        trivial = min(self.mean_error, 1.0)  # an outlier can make the mean worse than 0
+        return self.error < trivial and self.error <= self.wiener_error + _BEHIND * trivial
 
     @property
     def quality(self) -> Quality:
