@@ -59,6 +59,7 @@ __all__ = ["ConvexNetwork", "convex_relu"]
 
 _FEW = 500  # patterns, of which all are used by default
 _SAMPLED = 50
+_NEGLIGIBLE = 1e-3
 _CLOSE = 0.05  # a value has converged that is at most this share of itself above its bound
 
 
@@ -70,8 +71,9 @@ class ConvexNetwork(Result):
     the penalty times the squares of all weights; `before`: that of `start`; `bound`: no network of any width has a
     lower value, or None where this is not known; `explained`: the share of the targets' variance that is explained, or
     of the examples on the right side; `units`: how many are not zero. With a radius, value and share hold for the worst
-    inputs. `baseline`: the share that a constant explains; `steps`: of ADMM. With a bound it is a success if the value
-    is within 5% of it, and without one if it explains more than a constant.
+    inputs. `baseline`: the share that a constant explains; `steps`: of ADMM. With a bound it has converged if the value
+    is within 5% of it; it is also a success if the gap is a thousandth of `constant_loss`, about that of a constant.
+    Without a bound it is a success if it explains more than a constant.
     """
 
     model: Any
@@ -83,6 +85,7 @@ class ConvexNetwork(Result):
     baseline: float = 0.0
     steps: int = 0
     warnings: tuple[str, ...] = ()
+    constant_loss: float = 0.0
 
     @property
     def x(self) -> Any:
@@ -92,15 +95,15 @@ class ConvexNetwork(Result):
     def status(self) -> Status:
         if self.bound is None:
             return ended("convex_relu", Ending.UNCERTIFIED if self.success else Ending.POOR_FIT, self.steps)
-        if self.success:
+        if self.value - self.bound <= _CLOSE * self.value:
             return ended("convex_relu", Ending.CONVERGED, self.steps)
-        return ended("convex_relu", Ending.STEP_LIMIT, self.steps, "the value is far above its bound; raise `steps`")
+        return ended("convex_relu", Ending.STEP_LIMIT, self.steps, "the value is above its bound; raise `steps`")
 
     @property
     def success(self) -> bool:
         if self.bound is None:
             return self.explained > self.baseline or self.explained > 1 - _CLOSE
-        return self.value - self.bound <= _CLOSE * self.value
+        return self.value - self.bound <= max(_CLOSE * self.value, _NEGLIGIBLE * self.constant_loss)
 
     @property
     def quality(self) -> Quality:
@@ -209,7 +212,8 @@ def convex_relu(
         bound = find_gap(new, rows, targets, penalty, loss, every, 0, rng).bound if proved else None
     alive = int(np.sum(np.any(new.units != 0, axis=1) & (new.outputs != 0)))
     baseline = 0.0 if loss == "squares" else float(max(np.mean(targets > 0), np.mean(targets < 0)))
-    return ConvexNetwork(model, value, before, bound, explained, alive, baseline, int(found.steps), warnings)
+    constant = len(targets) * (float(np.var(targets)) / 2 if loss == "squares" else 1 - baseline)
+    return ConvexNetwork(model, value, before, bound, explained, alive, baseline, int(found.steps), warnings, constant)
 
 
 def _with_patterns(first: TwoLayers, count: int) -> Units:
