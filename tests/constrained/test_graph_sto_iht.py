@@ -104,7 +104,7 @@ def test_columns_with_a_large_mean_are_centered():
 
 
 def test_a_large_mean_does_not_hide_the_misfit():
-    found = graph_sto_iht(POSITIVE, 60 + RNG.standard_normal(30), PATH, 3, passes=60)
+    found = graph_sto_iht(POSITIVE, 60 + np.sin(np.arange(30.0) ** 2), None, 3, batch_size=30)
     assert found.misfit < 0.1 and found.status.name == "poor fit" and not found.success
 
 

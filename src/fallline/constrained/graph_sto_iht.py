@@ -174,6 +174,8 @@ def graph_sto_iht(
             if step_size is None and ending is Ending.DIVERGED:
                 x, ending, done = _run(*data, report, 0.5**halvings)
     x = x * (size / unit) / units
+    if ending is Ending.CONVERGED and results is not y:  # with noise, the weight of the mean matters
+        x = _refitted(matrix / units, y, x != 0)[0] / units
     misfit, baseline = _norm(matrix @ x - y) / (_norm(y) or 1.0), _norm(y - y.mean()) / _norm(y) if np.ptp(y) else 1.0
     support, cause = np.flatnonzero(x), ""
     if ending not in (Ending.DIVERGED, Ending.INTERRUPTED) and misfit > noise * baseline:

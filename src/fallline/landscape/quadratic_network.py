@@ -33,7 +33,7 @@ from jaxtyping import Array, Float
 
 from ..core import loop, trees
 from ..core.errors import InputError, check_count, check_flag, check_nonnegative, in_one_line, warn
-from ..core.inputs import as_floats
+from ..core.inputs import as_float64, as_floats
 from ..core.optimizer import optimizer
 from ..core.problem import Problem
 from ..core.result import Quality, Result
