@@ -113,7 +113,9 @@ def relu_local_optimality(loss: Any, x: PyTree, *, args: tuple = ()) -> KinkCond
     if kinks.places is None:
         found = ", ".join(kinks.unknown or kinks.on)
         raise InputError("loss", f"one with a kink at x in {found}", "kinks of relu, leaky_relu, abs, maximum or where")
-    return kink_conditions(problem, point, kinks.places, 1e-6 * size)
+    # Large parameters alone, such as a bias far from 0, do not excuse a slope.
+    zero = 1e-6 * min(size, max(abs(float(problem.value(point))), 1.0))
+    return kink_conditions(problem, point, kinks.places, zero)
 
 
 def kink_conditions(problem: Problem, x: PyTree, places: np.ndarray, zero: float) -> KinkConditions:

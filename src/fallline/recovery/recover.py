@@ -18,7 +18,7 @@ from ..core import loop, trees
 from ..core.errors import InputError, check_positive, is_traced
 from ..core.inputs import as_arrays
 from ..core.optimizer import optimizer
-from ..core.result import Quality, Result
+from ..core.result import Quality
 from ..core.setup import check_key
 from ..core.solution import Solution
 from ..core.solver import Solver
@@ -42,7 +42,7 @@ _EARLY = np.array([Ending.STEP_LIMIT, Ending.BUDGET, Ending.STALLED, Ending.INTE
 _ROUNDING = 8  # times the machine epsilon is the smallest tolerance; gradients were seen to fall below 5 times
 
 
-class Recovered(Solution, Result):
+class Recovered(Solution):
     """The `Solution` of a recovery.
 
     **Fields:** `misfit` — the relative error of the fit, ‖A(x) − y‖ / ‖y‖; see `Recovery.misfit`. `baseline` — that of
@@ -53,7 +53,6 @@ class Recovered(Solution, Result):
     misfit: Any = None
     baseline: Any = 1.0
     is_final: Any = False
-    warnings: tuple[str, ...] = eqx.field(static=True, default=())
 
     @property
     def success(self) -> Any:
@@ -68,10 +67,9 @@ class Recovered(Solution, Result):
 
     def __str__(self) -> str:
         status, *rest = super().__str__().splitlines()
-        if self.quality is None:
-            return "\n".join([status, *rest])
-        rest = [line for line in rest if not line.startswith(("success: ", "warning: "))]
-        return self.summary(status, f"relative misfit {float(self.misfit):.2g}", *rest)
+        if self.quality is not None:
+            rest.insert(0, f"relative misfit {float(self.misfit):.2g}")
+        return "\n".join([status, *rest])
 
 
 def recover(
