@@ -60,12 +60,18 @@ def is_the_matrix(variant):
     return lambda run: off(variant.restore(np.asarray(run.x.left, float) @ np.asarray(run.x.right).T), truth) < 0.05
 
 
-def test_matrix_completion(variant):
+@pytest.mark.parametrize("standardize", [False, True])
+def test_matrix_completion(variant, standardize):
     rows, columns = np.nonzero(KNOWN)
     values = np.asarray(variant.given(LOW_RANK))[KNOWN]
     values = values.tolist() if variant.container == "list" else values
     rank = 2 + variant.shift(24).any()
-    check(variant, lambda: fr.matrix_completion(rows, columns, values, KNOWN.shape, rank), is_the_matrix(variant))
+    check(
+        variant,
+        lambda: fr.matrix_completion(rows, columns, values, KNOWN.shape, rank, standardize=standardize),
+        is_the_matrix(variant),
+        only_flagged=not standardize and variant.name == "years",
+    )
 
 
 @pytest.mark.parametrize("standardize", [False, True])
@@ -75,7 +81,7 @@ def test_robust_pca(variant, standardize):
         variant,
         lambda: fr.robust_pca(variant.given(LOW_RANK), rank, 0.04, standardize=standardize),
         is_the_matrix(variant),
-        only_flagged=not standardize or variant.shift(24).any(),
+        only_flagged=not standardize,
     )
 
 

@@ -208,9 +208,9 @@ def quadratic_network(
     sizes = np.linalg.svd(np.asarray(run.x, float), compute_uv=False)
     rank = int(np.sum(sizes > 1e-3 * max(sizes[0], size)))
     value, gap, baseline = float(run.value), float(problem.gap(run.x)), float(problem.value(0 * start))
-    if weight_decay is None and not (standardize or warnings) and _is_decided_by_decay(problem, run.x):
-        warnings = ("X: a mean or an outlier sets the default decay, which hides the rest; pass standardize=True",)
-        warn(warnings[0])
+    if weight_decay is None and not warnings and (doubt := _doubt_of_decay(problem, run.x)):
+        warnings = (doubt,)
+        warn(doubt)
     weights = (np.asarray(run.x) @ back.T).astype(rows.dtype)
     return QuadraticFit(weights, value, gap, rank, run.status, baseline, warnings)
 
@@ -224,11 +224,13 @@ def _whitening(inputs: Float[np.ndarray, "n d"]) -> Float[np.ndarray, "d d"]:
     return right[seen].T / singular[seen] @ right[seen] / sizes[:, None]
 
 
-def _is_decided_by_decay(problem: QuadraticNetwork, weights: Float[Array, "units d"]) -> bool:
-    """Whether one direction of the inputs is far larger than the others, and much of the targets is not explained."""
-    singular = np.linalg.svd(np.asarray(problem.inputs, float), compute_uv=False)
-    if len(singular) < 2 or singular[0] <= _DOMINANT * singular[1]:
-        return False
+def _doubt_of_decay(problem: QuadraticNetwork, weights: Float[Array, "units d"]) -> str:
+    """Why the default decay may hide what the targets vary by, or ""."""
     guesses = predict(weights, problem.inputs), jnp.full_like(problem.targets, np.mean(problem.targets))
     own, trivial = (float(jnp.mean(problem.loss(guess, problem.targets))) for guess in guesses)
-    return own > _UNEXPLAINED * trivial
+    singular = np.linalg.svd(np.asarray(problem.inputs, float), compute_uv=False)
+    if len(singular) > 1 and singular[0] > _DOMINANT * singular[1] and own > _UNEXPLAINED * trivial:
+        return "X: a mean or an outlier sets the default decay, which hides the rest; pass standardize=True"
+    if own > trivial > 0 and np.mean(problem.targets) > _DOMINANT * np.std(problem.targets):
+        return "y: its mean sets the scale of the default decay, and the fit is worse than it; lower `weight_decay`"
+    return ""
