@@ -11,6 +11,7 @@ from conformance.cases.least_squares_clients import DATA, START
 from fallline import InputError
 from fallline.distributed.network_lasso import network_lasso, network_lasso_path
 from fallline.distributed.node_problems import linear_loss
+from fallline.distributed.sharded import Sharded
 from fallline.federated import Clients, train
 
 PATH = [(0, 1), (1, 2), (2, 3)]
@@ -73,7 +74,8 @@ def test_an_edge_finds_the_global_minimum_of_its_non_convex_problem():
     ("word", "call"),
     [
         ("strength", lambda: network_lasso(-1)),
-        ("graph", lambda: network_lasso(1, [(0, 1), (2, 3)])),
+        ("graph", lambda: network_lasso(1, [(0, 1), (2, 2)])),
+        ("standardize", lambda: train(distance, {"at": np.zeros(2)}, POINTS, network_lasso(standardize=True))),
         ("outliers", lambda: linear_loss("one-class", outliers=1.5)),
         ("x0", lambda: train(linear_loss(), START, DATA, network_lasso())),
         ("data", lambda: train(linear_loss("one-class"), np.zeros(4), DATA, network_lasso())),
@@ -90,7 +92,40 @@ def test_features_such_as_a_year_or_an_income_and_labels_from_1_give_no_false_an
     found = train(linear_loss(), np.zeros(4), [(X + np.array([2000, 0, 0]), y) for X, y in parts], **options)
     np.testing.assert_allclose(found.x[:, :3], [Ridge(0).fit(*part).coef_ for part in parts], atol=0.02)
     incomes = [(X * [1e4, 1, 1] + np.array([5e4, 0, 0]), y) for X, y in parts]
-    found = train(linear_loss("hinge"), np.zeros(4), incomes, **options)
+    with pytest.warns(UserWarning, match="column 0 varies far more"):
+        found = train(linear_loss("hinge"), np.zeros(4), incomes, **options)
     assert not found.status.converged or found.mean_loss < 0.15  # the least is 0.141 for the plain features
     with pytest.raises(InputError, match="labels from 1 to 2"):
         train(linear_loss("logistic"), np.zeros(4), [(X, 1 + (y > 0)) for X, y in parts], **options)
+
+
+def sites():
+    """Three sites at different levels, with a calendar year among the features."""
+    draw = np.random.default_rng(11)
+    X = np.dstack([draw.integers(2015, 2025, (3, 40)), draw.normal(3, 0.5, (3, 40))])
+    return X, (X - [2020, 3]) @ [0.4, -2] + [[10], [11], [12]] + draw.normal(0, 0.2, (3, 40))
+
+
+@pytest.mark.slow
+def test_models_that_are_merged_by_small_residuals_do_not_count_as_converged(x64):
+    with pytest.warns(UserWarning) as said:
+        (found,) = network_lasso_path(Sharded(linear_loss(), sites()), np.zeros(3), [0.1], PATH[:2])
+    assert "origin is far from the values of column 0" in str(said[0].message)
+    assert not found.success and "one step lowers the objective" in str(found)
+
+
+@pytest.mark.slow
+def test_standardized_sites_keep_their_levels_in_the_users_units(x32):
+    X, y = (a.astype(np.float32) for a in sites())
+    (found,) = network_lasso_path(Sharded(linear_loss(), (X, y)), np.zeros(3, "f"), [0.01], PATH[:2], standardize=True)
+    _, x, clusters, _, status = found
+    assert status.converged and clusters.tolist() == [0, 1, 2] and found.quality.beats_baseline
+    np.testing.assert_allclose(x @ np.array([2020, 3, 1]), [10, 11, 12], atol=0.1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("graph", "ends"), [([(0, 1)], [0.1, 0.1, 5, 5.2]), ([(0, 3)], [1, 0.2, 5, 4.2])])
+def test_a_node_without_an_edge_has_its_own_model(graph, ends, x64):
+    found = train(distance, {"at": np.zeros(2)}, POINTS, network_lasso(1, graph), held_out=0)
+    np.testing.assert_allclose(found.x["at"], np.outer(ends, [0.6, 0.8]), atol=5e-3)
+    assert found.success

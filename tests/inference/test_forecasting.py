@@ -67,7 +67,7 @@ def test_an_explosion_is_said_with_its_horizon():
 
 
 def test_a_season_is_named():
-    assert "try the lags 1,12,13" in forecast(np.tile(5 * NOISE[:12], 10) + NOISE).notes[0]
+    assert "try the lags 1,12,13" in forecast(np.tile(5 * NOISE[:12], 10) + NOISE, season=None).notes[0]
 
 
 @pytest.mark.parametrize(("y", "said"), [([1, 3, 2], "at least 4"), (np.ones(9), "exactly"), (np.arange(9), "exactly")])
@@ -85,3 +85,28 @@ def test_a_walk_and_negative_counts_are_named():
 def test_masked_values_are_not_taken_for_data():
     with pytest.raises(InputError, match="y: got 1 masked"):
         forecast(np.ma.masked_less(NILE, 500))
+
+
+MONTHS = 100 + 0.25 * np.arange(120) + np.tile(5 * NOISE[:12], 10) + NOISE
+
+
+def test_trend_and_season_are_found_and_are_those_of_statsmodels():
+    found, peer = forecast(MONTHS, 14), AutoReg(MONTHS, 1, trend="ct", seasonal=True, period=12).fit()
+    assert found.terms == (True, 12) and found.success and "a linear trend and a season of 12 steps" in str(found)
+    np.testing.assert_allclose(found.plug_in.mean(), peer.forecast(14))
+    np.testing.assert_allclose(forecast(MONTHS, 14, bootstrap=True, draws=200).median(), peer.forecast(14), atol=0.5)
+
+
+def test_a_failed_backtest_is_a_warning():
+    with pytest.warns(UserWarning, match="Do not trust the intervals: .* for the total held"):
+        found = forecast(500 - 0.8 * np.arange(120) + 10 * NOISE, 13, trend=False)
+    assert not found.success and "Do not trust" in found.warnings[-1]
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:Do not trust")
+def test_the_total_of_a_falling_series_holds_as_often_as_it_says():
+    records = 500 - 0.8 * np.arange(93) + np.random.default_rng(7).normal(0, 20, (40, 93))
+    assert (
+        np.mean([abs(forecast(y[:80], 13, draws=2000).total().cdf(y[80:].sum()) - 0.5) < 0.45 for y in records]) >= 0.8
+    )

@@ -21,9 +21,12 @@ from jaxtyping import Array, Float, Int
 
 from ..core import trees
 from ..core.errors import InputError
-from ..core.inputs import as_floats
+from ..core.inputs import as_float64
+from ..core.result import Quality, Result
 from ..core.setup import check_key
 from ..core.solver import begin, with_array_numbers
+from ..core.status import OWN_TEST, Ending, Status
+from ..parts.balancing import Balance, balance
 from .bo_rep import BoRep
 from .problem import Bilevel, curvature
 
@@ -35,13 +38,12 @@ _STEPS, _PASSES, _BATCH = 300, 40, 2048
 _FIT_STEPS = 300  # of a fit with fixed weights
 _REFINEMENT = 200  # steps of the model before the first weights move
 _FOLDS = 5
-_UNITS = 10  # columns whose standard deviations differ more than this have different units
 
 Model = tuple[Float[Array, "d classes"], Float[Array, " classes"]]
 
 
 @dataclasses.dataclass(frozen=True)
-class ExampleWeights:
+class ExampleWeights(Result):
     """Weights of the training examples, and the model that was trained with them and the trusted rows.
 
     **Fields:**
@@ -50,6 +52,7 @@ class ExampleWeights:
     - `accuracy`: the share of trusted rows whose class is found by models that were weighted and trained without them.
     - `plain_accuracy`: the same for a model of all examples without weights, which does not see the trusted rows.
     - `trusted_accuracy`: the same for models of the other trusted rows alone.
+    - `x`: the weights; `success`: whether `accuracy` is above `guessed`, that of the commonest class for all rows.
     """
 
     weights: Float[np.ndarray, " n"]
@@ -59,6 +62,26 @@ class ExampleWeights:
     trusted_accuracy: float
     trusted_rows: int
     model: tuple[np.ndarray, np.ndarray] = dataclasses.field(repr=False)
+    guessed: float = 0.0
+    status: Status | None = dataclasses.field(default=None, repr=False)
+
+    x = property(lambda self: self.weights)
+
+    @property
+    def success(self) -> bool:
+        return self.accuracy > self.guessed
+
+    @property
+    def quality(self) -> Quality:
+        """`accuracy` beside that without weights."""
+        return Quality("held-out accuracy", self.accuracy, self.plain_accuracy, "no weights", higher_is_better=True)
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """Why the weights may be of no use."""
+        is_idle = self.accuracy <= max(self.plain_accuracy, self.trusted_accuracy)
+        blind = ("the model is no better than guessing, so that it cannot judge labels",) * (not self.success)
+        return blind + ("the weights gain nothing on these rows",) * is_idle
 
     @property
     def doubted(self) -> Int[np.ndarray, " k"]:
@@ -79,13 +102,12 @@ class ExampleWeights:
         return self.classes[np.argmax(self.probabilities(X), axis=1)]
 
     def __str__(self) -> str:
-        best = max(self.plain_accuracy, self.trusted_accuracy)
         lines = [
             f"{len(self.doubted)} of {len(self.weights)} examples are doubted",
             f"right on trusted rows that were held out: {self.accuracy:.0%} of {self.trusted_rows}",
             f"  without weights {self.plain_accuracy:.0%}, from the trusted rows alone {self.trusted_accuracy:.0%}",
         ]
-        return "\n".join(lines if self.accuracy > best else [*lines, "the weights gain nothing on these rows"])
+        return self.summary(*lines)
 
 
 def example_weights(X: Any, y: Any, trusted: tuple[Any, Any], *, key: Array | int = 0) -> ExampleWeights:
@@ -123,25 +145,27 @@ def example_weights(X: Any, y: Any, trusted: tuple[Any, Any], *, key: Array | in
         raise InputError("trusted", f"rows of class {', '.join(new)}", "the classes that y has")
     if len(classes) < 2:
         raise InputError("y", f"the class {classes[0]} alone", "at least two classes")
-    center, size = rows.mean(axis=0), _sizes(rows)
+    compared = _compared(rows)
     dtype = jax.dtypes.canonicalize_dtype(float)
-    rows, few = (((part - center) / size).astype(dtype) for part in (rows, few))
+    rows, few = (compared(part).astype(dtype) for part in (rows, few))
     few_labels = np.searchsorted(classes, known)
     folds = np.empty(len(few), np.int32)
     folds[np.argsort(few_labels, kind="stable")] = np.arange(len(few)) % min(_FOLDS, len(few))
     data = rows, labels.astype(np.int32), few, few_labels.astype(np.int32), folds
     drawn = check_key(key, "the choice of minibatches")
     weights, (slopes, offsets), hits = _weigh(data, drawn, classes=len(classes))
-    slopes = np.asarray(slopes, np.float64) / size[:, None]
-    model = slopes, np.asarray(offsets, np.float64) - center @ slopes
+    slopes = np.asarray(slopes, np.float64) * compared.stretch[:, None]
+    model = slopes, np.asarray(offsets, np.float64) - compared.center @ slopes
     weighted, plain, alone = np.mean(np.asarray(hits), axis=1).tolist()
-    return ExampleWeights(np.asarray(weights), classes, weighted, plain, alone, len(few), model)
+    guessed = float(np.bincount(few_labels).max() / len(few))
+    status = Status(Ending.STEP_LIMIT, _steps(len(rows)), OWN_TEST, solver="bo_rep")
+    return ExampleWeights(np.asarray(weights), classes, weighted, plain, alone, len(few), model, guessed, status)
 
 
 def _rows(argument: str, X: Any, columns: int | None = None) -> Float[np.ndarray, "rows d"]:
     """Rows of numbers in 64 bits."""
     expected = "an array of shape (rows, columns)" if columns is None else f"rows of {columns} numbers, as the examples"
-    rows = np.asarray(as_floats(argument, X, expected, ndim=2), np.float64)
+    rows = as_float64(argument, X, expected, ndim=2)
     if columns is not None and rows.shape[1] != columns:
         raise InputError(argument, f"rows of {rows.shape[1]} numbers", expected)
     return rows
@@ -162,15 +186,16 @@ def _classes(argument: str, y: Any, rows: int) -> np.ndarray:
     return found
 
 
-def _sizes(rows: Float[np.ndarray, "n d"]) -> Float[np.ndarray, " d"]:
-    """What to divide the columns by: one number where they share a unit, else the standard deviation of each."""
-    spread = rows.std(axis=0)
-    varying = spread > 1e-9 * np.maximum(np.abs(rows).max(axis=0), np.finfo(np.float32).tiny)
-    if not varying.any():
+def _compared(rows: Float[np.ndarray, "n d"]) -> Balance:
+    """The change to centered columns with a mean variance of 1; each has its own scale unless they share a unit."""
+    if not np.ptp(rows, axis=0).any():
         raise InputError("X", "rows that are all equal", "columns that vary")
-    if spread.max() > _UNITS * np.median(spread[varying]):
-        return np.where(varying, spread, 1.0)
-    return np.full(len(spread), np.sqrt(np.mean(spread**2)))
+    found = balance(rows)
+    return dataclasses.replace(found, stretch=found.stretch / np.sqrt(np.mean(found(rows) ** 2)))
+
+
+def _steps(examples: int) -> int:
+    return max(_STEPS, _PASSES * examples // _BATCH)
 
 
 # ---- the two levels -------------------------------------------------------------------------------------------------
@@ -231,7 +256,7 @@ def _weigh(data: tuple[Array, ...], key: Array, *, classes: int) -> tuple[Array,
     """
     rows, labels, few, few_labels, folds = data
     n, both, both_labels = len(rows), jnp.concatenate([rows, few]), jnp.concatenate([labels, few_labels])
-    steps = max(_STEPS, _PASSES * n // _BATCH)
+    steps = _steps(n)
     rate, step_size = 1 / _steepness(rows, jnp.ones(n, rows.dtype)), _PATH * n**0.5 / steps
     solver = with_array_numbers(BoRep(step_size, 0.9, 2, 3, rate, rate, np.inf, _REFINEMENT, True), rows.dtype)
     start = jnp.full(n, _START, rows.dtype), _zero(rows, classes)

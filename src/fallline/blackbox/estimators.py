@@ -34,6 +34,7 @@ __all__ = ["Differences", "central_differences", "forward_differences"]
 
 
 _OF_WIDTH = 0.1  # the largest radius within a set, relative to its width
+_UNEVEN = 4  # the ratio of the sides of a box from which its coordinates have units of their own
 
 
 class Differences(eqx.Module):
@@ -49,22 +50,22 @@ class Differences(eqx.Module):
         u, ask = _directions(problem, x, key, self.directions)
         ahead = ask(radius * u)
         behind = ask(-radius * u) if self.central else ask(None)
-        slopes = (ahead - behind) / (2 * radius if self.central else radius)
+        slopes = (ahead - behind) / (2 if self.central else 1)
         sound = jnp.isfinite(slopes)
         total = jnp.matmul(jnp.where(sound, slopes, 0), u, precision="highest")
-        return trees.unflatten(total / jnp.sum(sound), x)
+        return trees.unflatten(total / jnp.sum(sound) / radius, x)
 
     def hessian(self, problem: Problem, x: PyTree, key: Any) -> Callable[[Float[Array, " n"]], Float[Array, " n"]]:
         """The function v ↦ Hv, of flat vectors, for a Stein estimate H."""
         radius = self._radius(problem, x, 1 / 4)
         u, ask = _directions(problem, x, key, self.directions)
-        bends = (ask(radius * u) + ask(-radius * u) - 2 * ask(None)) / (2 * radius**2)
+        bends = (ask(radius * u) + ask(-radius * u) - 2 * ask(None)) / 2
         sound = jnp.isfinite(bends)
         weights = jnp.where(sound, bends, 0) / jnp.sum(sound)
 
         def product(v: Float[Array, " n"]) -> Float[Array, " n"]:
-            along = jnp.matmul(u, v, precision="highest")
-            return jnp.matmul(weights * along, u, precision="highest") - jnp.sum(weights) * v
+            along = jnp.matmul(u, v / radius, precision="highest")
+            return (jnp.matmul(weights * along, u, precision="highest") - jnp.sum(weights) * v / radius) / radius
 
         return product
 
@@ -78,16 +79,25 @@ class Differences(eqx.Module):
         return Calls(value=2 * self.directions + (self.directions if is_noisy(problem) else 1))
 
     def _radius(self, problem: Any, x: PyTree, power: float) -> Any:
+        """ν: a number, or within a box whose sides differ much one for each coordinate."""
         if self.radius is not None:
             return self.radius
         flat = trees.flatten(x)
-        radius = jnp.finfo(flat.dtype).eps ** power * jnp.maximum(1, jnp.max(jnp.abs(flat)))
+        share = jnp.finfo(flat.dtype).eps ** power
+        radius = share * jnp.maximum(1, jnp.max(jnp.abs(flat)))
         if "lmo" not in problem.oracles:
             return radius
-        slope = jnp.arange(1, flat.size + 1, dtype=flat.dtype)  # all different, so that a simplex has two corners
-        ends = [trees.flatten(problem.lmo(trees.unflatten(sign * slope, x))) for sign in (1, -1)]
-        width = jnp.max(jnp.abs(ends[0] - ends[1]))
-        return jnp.where(width > 0, jnp.minimum(radius, _OF_WIDTH * width), radius)
+
+        def across(slope: Array) -> Array:
+            ends = [trees.flatten(problem.lmo(trees.unflatten(sign * slope, x))) for sign in (1, -1)]
+            return jnp.abs(ends[0] - ends[1])
+
+        # Different slopes give a simplex two corners. Only a box has the same corners for equal slopes.
+        sides, again = across(jnp.arange(1, flat.size + 1, dtype=flat.dtype)), across(jnp.ones_like(flat))
+        radius = jnp.where(sides.max() > 0, jnp.minimum(radius, _OF_WIDTH * sides.max()), radius)
+        is_uneven = jnp.all((sides == again) & (sides > 0)) & (sides.max() > _UNEVEN * sides.min())
+        own = jnp.minimum(share * jnp.maximum(sides / 2, jnp.abs(flat)), _OF_WIDTH * sides)
+        return jnp.where(is_uneven, own, radius)
 
 
 def _directions(problem: Problem, x: PyTree, key: Any, count: int) -> tuple[Array, Callable[[Any], Array]]:
@@ -116,8 +126,8 @@ def forward_differences(directions: int = 100, radius: float | None = None) -> D
     **Arguments:**
     - `directions`: m, over which the estimate is a mean.
     - `radius`: ν, in the units of x; by default 5e-3 in 32 bits and 6e-6 in 64, times the largest entry of x if that is
-      above 1; within a set at most a tenth of its width. Where the function has steps or noise of its own, take it
-      larger than those.
+      above 1; within a set at most a tenth of its width. In a box whose sides differ much, each coordinate has its own
+      by its side. Where the function has steps or noise of its own, take it larger than those.
 
     **Raises:** `InputError` for numbers out of range.
     """

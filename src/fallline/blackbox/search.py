@@ -21,6 +21,8 @@ from jaxtyping import Float
 from ..core.errors import InputError, check_count
 from ..core.host_functions import Form, HostFunctions, HostObjective
 from ..core.progress import Bar, check_progress, interruptible
+from ..core.result import Quality, Result
+from ..core.status import Ending, Status
 
 __all__ = ["Found", "search"]
 
@@ -30,19 +32,22 @@ _LEAST_CALLS = 10  # for each run: two steps of the smallest cloud
 _DRIFT, _NOISE = 0.02, 0.85  # λΔt and σ√Δt, the defaults of `consensus_based_optimization`
 _NEAR = 0.01  # of the distance between the bounds
 _AS_LOW = 1e-6  # of the way down from the values of the first clouds
+_ROUNDING = 1e-12  # of that way: values that differ by less are equal, even at a minimum of 0
+_RULES = {Ending.CONVERGED: "the agreement of most runs", Ending.BUDGET: "`calls`"}
 
 
 @dataclasses.dataclass(frozen=True)
-class Found:
+class Found(Result):
     """The lowest point that a search has seen.
 
     **Fields:**
     - `x`, `value`: the point, float64 of shape `(d,)`, and the simulator's answer there.
-    - `agreeing`, `runs`: how many of the independent runs, this one included, ended as low, or within 1% of the bounds'
-      distance of `x` in every coordinate.
+    - `agreeing`, `runs`: how many of the independent runs, this one included, ended as low; or within 1% of the bounds'
+      distance of `x` in every coordinate, and within 1% of its value.
     - `ends`, `values`: the lowest point of each run, of shape `(runs, d)`, and its value.
     - `calls`: how often the simulator was called; `undefined`: how often it answered NaN.
     - `seconds`: the wall time.
+    - `status`: converged if most runs agree, which is `success`; `quality`: the value beside that of a random point.
     """
 
     x: Float[np.ndarray, " d"]
@@ -53,6 +58,15 @@ class Found:
     calls: int
     undefined: int
     seconds: float
+    status: Status | None = None
+    quality: Quality | None = None
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """Why `x` may not be the lowest point."""
+        if self.runs == 1:
+            return ("a single run: nothing confirms it",)
+        return () if 2 * self.agreeing > self.runs else ("do not trust it yet, raise `calls`",)
 
     @property
     def runs(self) -> int:
@@ -60,13 +74,13 @@ class Found:
 
     def __str__(self) -> str:
         point = np.array2string(self.x, precision=6, threshold=12, separator=", ")
-        advice = "" if 2 * self.agreeing > self.runs else ": do not trust it yet, raise `calls`"
+        advice = "".join(f": {warning}" for warning in self.warnings)
         agree = f"{self.agreeing} of {self.runs} independent runs agree{advice}"
         undefined = f", {self.undefined} of them without a value" if self.undefined else ""
-        return (
-            f"value {self.value:.10g} at {point}\n"
-            f"{agree if self.runs > 1 else 'a single run: nothing confirms it'}\n"
-            f"{self.calls} calls{undefined}, {self.seconds:.2f} s"
+        return self.summary(
+            f"value {self.value:.10g} at {point}",
+            agree if self.runs > 1 else self.warnings[0],
+            f"{self.calls} calls{undefined}, {self.seconds:.2f} s",
         )
 
 
@@ -112,6 +126,7 @@ def search(
 
     cloud, typical = draw.uniform(low, high, (int(runs), particles, len(low))), 0.0
     ends, lowest, rows = cloud[:, 0].copy(), np.full(int(runs), np.inf), np.arange(int(runs))
+    step, was_interrupted = 0, False
     with interruptible() as interrupted, closing(Bar("search", steps, progress)) as bar:
         ask = _Simulator(value, low, interrupted)
         for step in range(1, steps + 1):
@@ -124,18 +139,21 @@ def search(
             typical = np.median(energies[np.isfinite(energies)]) if step == 1 else typical
             ends, lowest = np.where((least < lowest)[:, None], center, ends), np.minimum(least, lowest)
             bar.update(step, f"value {lowest.min():.6g}")
-            if interrupted():
+            if was_interrupted := interrupted():
                 break
             stretch = 1 - _DRIFT + _NOISE * draw.standard_normal(cloud.shape)
             cloud = _reflect(center[:, None] + stretch * (cloud - center[:, None]), low, high)
 
     first = int(np.argmin(lowest))
     near = np.all(np.abs(ends - ends[first]) <= _NEAR * (high - low), axis=1)
-    near |= lowest - lowest[first] <= _AS_LOW * (typical - lowest[first])
-    seconds = time.perf_counter() - clock
-    return Found(
-        ends[first], float(lowest[first]), int(near.sum()), ends, lowest, ask.calls, ask.undefined, seconds
-    )  # fmt: skip
+    # A column in large units makes typical values huge, so runs must also agree by the size of their own values.
+    way, above = typical - lowest[first], lowest - lowest[first]
+    near = (near | (above <= _AS_LOW * way)) & (above <= max(_ROUNDING * way, _NEAR * abs(lowest[first])))
+    ending = Ending.CONVERGED if 2 * near.sum() > runs > 1 else Ending.BUDGET
+    status = Status(Ending.INTERRUPTED if was_interrupted else ending, step, 0, (_RULES[ending],), "search")
+    quality = Quality("value", float(lowest[first]), float(typical), "a random point")
+    counts = ask.calls, ask.undefined, time.perf_counter() - clock
+    return Found(ends[first], float(lowest[first]), int(near.sum()), ends, lowest, *counts, status, quality)
 
 
 def _reflect(cloud: np.ndarray, low: np.ndarray, high: np.ndarray) -> np.ndarray:

@@ -34,5 +34,5 @@ def few_shot_accuracy(X: Any, y: Any, **options: Any) -> float:
     for rows in places:
         hidden[np.arange(len(rows)), rows] = -1
     options = {"classes": len(places), **options}
-    found = jax.vmap(lambda known: transductive_few_shot(points, known, **options).labels)(hidden)
+    found = jax.vmap(lambda known: transductive_few_shot(X, known, **options).labels)(hidden)
     return float(np.mean((np.asarray(found) == labels)[(hidden < 0) & (labels >= 0)]))

@@ -32,6 +32,7 @@ center; with `directions=False` of the points themselves, in units of their spre
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 from typing import Any, NamedTuple
 
@@ -43,7 +44,10 @@ from jaxtyping import Array, Float, Int
 
 from ..core import trees
 from ..core.errors import InputError, check_choice, check_count, check_flag, check_nonnegative, is_traced
-from ..core.inputs import as_floats
+from ..core.inputs import as_float64, as_floats
+from ..core.result import Quality, Result
+from ..core.status import OWN_TEST, Ending, Status
+from ..parts.balancing import balance
 
 __all__ = ["FewShot", "transductive_few_shot"]
 
@@ -53,12 +57,12 @@ _UPDATES = 300  # and the most of them
 _MOVED = 1e-5  # the step of a mean shift that ends it
 
 
-class FewShot(eqx.Module):
+class FewShot(Result, eqx.Module):
     """What `transductive_few_shot` found.
 
     **Fields:** `labels`, the class of each point; `scores`, how sure, of shape (n, classes), rows that sum to 1;
     `prototypes`, of shape (classes, d), as the features were compared: centered and scaled; `energy`, at the end;
-    `steps`, how often the prototypes were moved.
+    `steps`, how often the prototypes were moved; `is_settled`, whether the energy had come to rest. `x` is the labels.
 
     The scores can be sure where the features say nothing of the classes: `few_shot_accuracy` estimates how many labels
     are right.
@@ -69,6 +73,32 @@ class FewShot(eqx.Module):
     prototypes: Float[Array, "classes d"]
     energy: Float[Array, ""]
     steps: Int[Array, ""]
+    is_settled: Any = True
+
+    x = property(lambda self: self.labels)
+
+    @property
+    def status(self) -> Status:
+        """Converged if the energy has settled."""
+        code = jnp.where(self.is_settled, Ending.CONVERGED.value, Ending.STEP_LIMIT.value)
+        return Status(code, self.steps, OWN_TEST, solver="transductive_few_shot")
+
+    @property
+    def quality(self) -> Quality | None:
+        """How sure the labels are on average, beside equal scores."""
+        if is_traced(self.scores) or self.scores.ndim > 2:
+            return None
+        sure = float(np.mean(np.max(self.scores, axis=1)))
+        return Quality("mean score of the labels", sure, 1 / self.scores.shape[1], "guessing", higher_is_better=True)
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """A sentence if the scores are hardly better than guesses."""
+        is_unsure = (quality := self.quality) is not None and quality.value < min(1.1 * quality.baseline, 1)
+        return ("the scores of all classes are nearly equal: the features may not tell them apart",) * is_unsure
+
+    def __str__(self) -> str:
+        return self.summary()
 
 
 def transductive_few_shot(
@@ -82,6 +112,7 @@ def transductive_few_shot(
     center: Any = None,
     directions: bool = True,
     corrected: bool = False,
+    standardize: bool | None = None,
     steps: int = 100,
 ) -> FewShot:
     """Label points from a few labeled ones among them (Ziko et al. 2021).
@@ -97,13 +128,15 @@ def transductive_few_shot(
       that of `X`.
     - `directions`: whether features are compared by their directions from the center.
     - `corrected`: whether the unlabeled points are moved to have the mean of the labeled ones.
+    - `standardize`: whether each column counts in units of its own spread; by default if their units seem to differ.
+      Outliers are pulled in either way.
     - `steps`: the most steps.
 
-    It can be used under `jit` and `vmap`, there with `classes`.
+    It can be used under `jit` and `vmap`, there with `classes`. A traced `X` or `center` is taken as it is.
 
     **Raises:** `InputError` for data and numbers that cannot be used, and a class without a labeled point.
     """
-    points = jnp.asarray(as_floats("X", X, "a real array of shape (n, d)", ndim=2))
+    points = as_floats("X", X, expected := "a real array of shape (n, d)", ndim=2)
     n, d = points.shape
     labels = as_labels(y, n)
     check_choice("prototypes", prototypes, PROTOTYPES)
@@ -115,13 +148,20 @@ def transductive_few_shot(
     if neighbors >= n:
         raise InputError("neighbors", neighbors, f"fewer than the {n} points")
     classes = _classes(classes, labels, n)
-    if center is None:
-        center = jnp.mean(points, axis=0)
+    if center is not None and as_floats("center", center, f"a real array of shape ({d},)", ndim=1).shape != (d,):
+        raise InputError("center", trees.describe(center), f"a real array of shape ({d},)")
+    if standardize is not None:
+        check_flag("standardize", standardize)
+    if not is_traced((X, center)):  # in 64 bits, before a large center has cost any digits
+        wide = np.asarray(points, float) if points.itemsize < 4 else as_float64("X", X, expected)
+        compared = balance(wide, standardize)
+        compared = compared if center is None else dataclasses.replace(compared, center=np.asarray(center, float))
+        points = compared(wide).astype(points.dtype)
+    elif standardize:
+        raise InputError("standardize", True, "None under jit and vmap: standardize X before")
     else:
-        center = as_floats("center", center, f"a real array of shape ({d},)", ndim=1)
-        if np.shape(center) != (d,):
-            raise InputError("center", trees.describe(center), f"a real array of shape ({d},)")
-    return _solve(points - center, labels, smoothness, classes, prototypes, neighbors, directions, corrected, steps)
+        points = points - (jnp.mean(points, axis=0) if center is None else jnp.asarray(center))
+    return _solve(points, labels, smoothness, classes, prototypes, neighbors, directions, corrected, steps)
 
 
 class _Assigned(NamedTuple):
@@ -208,8 +248,8 @@ def _solve(
     sizes = jnp.sum(given, axis=0)[:, None]
     m = jnp.where(sizes > 0, given.T @ x / jnp.maximum(sizes, 1), _apart(x, classes))
     start = (m, *assign(distances(m)), jnp.bool_(True), jnp.int32(0))
-    m, s, value, _, t = jax.lax.while_loop(lambda now: now[3] & (now[4] < steps), step, start)
-    return FewShot(jnp.argmax(s, axis=1), s, m, value, t)
+    m, s, value, goes_on, t = jax.lax.while_loop(lambda now: now[3] & (now[4] < steps), step, start)
+    return FewShot(jnp.argmax(s, axis=1), s, m, value, t, ~goes_on)
 
 
 def _unit(x: Float[Array, "n d"]) -> Float[Array, "n d"]:

@@ -51,7 +51,7 @@ from ..core.problem import Problem
 from ..core.setup import prepare
 from ..core.solver import State, begin
 from .client import at_round, check_optimizer, check_step_size, descend
-from .federation import Answer, Method
+from .federation import STEP_SIZE, Answer, Method, left_open
 from .replicas import copies, naming
 from .sharded import Sharded
 
@@ -167,7 +167,7 @@ def _exchange(problem: Sharded, pending: Float[Array, "workers d"]) -> Float[Arr
 
 
 def co2(
-    step_size: Any = 0.1,
+    step_size: Any = None,
     *,
     local_steps: int = 10,
     optimizer: Callable[[Any], optax.GradientTransformation] = optax.sgd,
@@ -183,7 +183,7 @@ def co2(
     Both compile a round as one program, which CPUs run piece by piece: to save time there, use `co2_overlapped`.
 
     **Arguments:**
-    - `step_size`: γ, a number or a schedule `round -> number`; `local_steps`: τ.
+    - `step_size`: γ, a number or a schedule `round -> number`, by default as for `fed_avg`; `local_steps`: τ.
     - `optimizer`: a function from γ to an Optax optimizer. Each worker keeps its state from round to round.
     - `momentum`: β, in [0, 1); `outer_step_size`: α.
     - `penalty`: Λ from the `"norm"` of the gap, or one for each of its `"coordinates"`; a constant; or None for 1.
@@ -192,7 +192,8 @@ def co2(
 
     **Raises:** `InputError` for a number out of range.
     """
-    check_step_size("step_size", step_size)
+    measured = left_open(step_size, clip, is_plain=optimizer is optax.sgd)
+    check_step_size("step_size", step_size := STEP_SIZE if step_size is None else step_size)
     check_count("local_steps", local_steps, 1)
     check_optimizer(optimizer)
     check_fraction("momentum", momentum)
@@ -206,7 +207,8 @@ def co2(
     elif penalty is not None:
         check_positive("penalty", constant := penalty)
     most = jnp.inf if clip is None else 1.0 * clip
-    return CO2(step_size, int(local_steps), outer_step_size, 1.0 * momentum, most, constant, form, overlap, optimizer)
+    numbers = step_size, int(local_steps), outer_step_size, 1.0 * momentum, most, constant
+    return CO2(*numbers, form, overlap, optimizer, measured=measured)
 
 
 def co2_overlapped(problem: Sharded, x0: PyTree, solver: CO2, *, rounds: int = 100, key: Any = None) -> PyTree:

@@ -44,7 +44,7 @@ from ..core.calls import Calls, strong
 from ..core.errors import InputError, check_choice, check_count, check_positive, warn
 from ..core.problem import Problem
 from ..core.stopping import StoppingRule, gradient_norm
-from .federation import Answer
+from .federation import Answer, left_open
 from .graphs import Graph, as_graph, gossip_rates, graph_for
 from .replicas import OnGraph, ReplicaState, copies, curvatures, full_gradient, mean_model
 from .sharded import Sharded
@@ -195,7 +195,7 @@ def dadao(
     - `rates`: `"proportional"` to the graph's weights or `"optimal"`, both scaled to 2 χ₁ χ₂ = 1 (see `gossip_rates`);
       or `"given"`: the weights themselves, with a warning if they are too low for the guarantee.
     - `strong_convexity`, `smoothness`: μ and L, the worst among the nodes. By default they are estimates of the least
-      and the largest curvature at `x0`, with μ at least L/1000.
+      and the largest curvature at `x0`, with μ at least L/1000; and `train` suits the variables to the data.
     - `events`: gradients and gossips in one step or round; by default 20 for each node.
 
     **Raises:** `InputError` for a disconnected graph, μ ≤ 0 or L < μ; and when a run begins, for a graph with another
@@ -217,4 +217,5 @@ def dadao(
             warn(f"the rates are too low for DADAO's guarantee: multiply them by {factor:.3g}")
     elif rates != "proportional":
         raise InputError("graph", None, f"a graph, for rates={rates!r}")
-    return Dadao(graph, chi_1, strong_convexity, smoothness, events and int(events))
+    measured = left_open(None, strong_convexity, smoothness)
+    return Dadao(graph, chi_1, strong_convexity, smoothness, events and int(events), measured=measured)

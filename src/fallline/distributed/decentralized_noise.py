@@ -28,8 +28,8 @@ averaging has the iterates of that protocol and counts its averagings, but saves
 mean of the models in every round.
 
 Use it where learners with few examples and many wrong labels learn these by heart between two averagings. Elsewhere
-expect no gain. Center the inputs: without that the same noise did harm. The serial baseline is this method with
-`scale=0` on one client that has all rows.
+expect no gain. With a `scale` of your own, center the inputs: otherwise the noise did harm. The serial baseline is
+this method with `scale=0` on one client that has all rows.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from ..core import trees
 from ..core.calls import Calls
 from ..core.errors import check_choice, check_count, check_flag, check_nonnegative, check_positive
 from .client import Client, at_round, check_optimizer, check_step_size, descend
-from .federation import Federation, FederationState, Network, Reply
+from .federation import STEP_SIZE, Federation, FederationState, Network, Reply, left_open
 from .sharded import Sharded
 
 __all__ = ["PLACEMENTS", "DecentralizedNoise", "decentralized_noise"]
@@ -131,7 +131,7 @@ class DecentralizedNoise(Federation):
 
 
 def decentralized_noise(
-    step_size: Any = 0.1,
+    step_size: Any = None,
     scale: float | None = None,
     *,
     placement: str = "gradient",
@@ -147,7 +147,7 @@ def decentralized_noise(
     """Local training with noisy weights (Adilova et al. 2018), for `fallline.federated.train` and `Sharded` problems.
 
     **Arguments:**
-    - `step_size`: η, a number or a schedule `round -> number`; `local_steps`: b.
+    - `step_size`: η, a number or a schedule `round -> number`, by default as for `fed_avg`; `local_steps`: b.
     - `scale`: s. By default 0.1, and 0.01 for the placement `"step"`. Against wrong labels try 1 to 2 at the gradient.
     - `placement`: `"start"`, `"averaging"`, `"step"` or `"gradient"`.
     - `distribution`: `"normal"` with the standard deviation s, or `"uniform"` between −s and s.
@@ -162,7 +162,8 @@ def decentralized_noise(
 
     **Raises:** `InputError` for a number out of range or an unknown name.
     """
-    check_step_size("step_size", step_size)
+    measured = left_open(step_size, scale, threshold, is_plain=optimizer is optax.sgd)
+    check_step_size("step_size", step_size := STEP_SIZE if step_size is None else step_size)
     check_choice("placement", placement, PLACEMENTS)
     scale = (0.01 if placement == "step" else 0.1) if scale is None else scale
     check_nonnegative("scale", scale)
@@ -188,4 +189,5 @@ def decentralized_noise(
         relative_to=relative_to,
         local_models=local_models,
         optimizer=optimizer,
+        measured=measured,
     )

@@ -28,7 +28,7 @@ The privacy does not cover:
   not do: by default JAX keeps only 32 bits of a seed, and all of those can be tried. JAX's generator is not a
   cryptographic one, and the proof is for real numbers, not for floating ones;
 - checkpoints, which are as secret as the data;
-- the losses that `train` and `minimize` record and print, and a run that ends because of them;
+- the losses and warnings that `train` and `minimize` record and print, and a run that ends because of them;
 - tuning: every further run on the same data spends its own ε;
 - the clients' sizes, and who was left out: `train` leaves out a whole client for one NaN in its data;
 - the server, which sees each reply, and with it at most that client's part of the noise.
@@ -97,6 +97,8 @@ class PrivacyBudget(StoppingRule):
 
 class Diff2(Federation):
     """See `diff2`. The server remembers v and the model before the current one."""
+
+    minimizes: ClassVar[bool] = False
 
     step_size: Any
     epsilon: Any
@@ -265,7 +267,8 @@ def diff2(
     Every round reads all rows, whatever the batch size. The module's docstring says what the privacy does not cover.
 
     **Arguments:**
-    - `step_size`: η, a number or a schedule `round -> number`.
+    - `step_size`: η, a number or a schedule `round -> number`. Nothing is measured from the data, which would spend
+      privacy: standardize the columns by figures that are public.
     - `epsilon`, `delta`: the privacy of the whole run; δ should be well below one over the number of examples.
     - `clip`: C₁, about the norm of an example's gradient; `difference_clip`: C₂, about its curvature.
     - `rounds`: R, over which ε is spread; after them the model stays. By default those of `train`, and 100 elsewhere.

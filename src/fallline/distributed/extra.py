@@ -19,6 +19,7 @@ from ..core.calls import Calls
 from ..core.errors import check_positive
 from ..core.problem import Problem
 from ..core.stopping import StoppingRule, gradient_norm
+from .federation import STEP_SIZE, left_open
 from .graphs import as_graph, graph_for
 from .replicas import OnGraph, ReplicaState, copies, full_gradient, mean_model
 from .sharded import Sharded
@@ -64,16 +65,18 @@ class Extra(OnGraph):
         return gradient_norm(1e-6)
 
 
-def extra(step_size: float = 0.1, graph: Any = None) -> Extra:
+def extra(step_size: float | None = None, graph: Any = None) -> Extra:
     """EXTRA, the synchronous method beside `dadao`, for `fallline.federated.train` and `Sharded` problems.
 
-    **Arguments:** `step_size` — α; convex, L-smooth losses converge below (1 + the least eigenvalue of W) / L.
-    `graph` — as for `dadao`; its weights are not used. A gradient reads all rows of its node.
+    **Arguments:** `step_size` — α; convex, L-smooth losses converge below (1 + the least eigenvalue of W) / L. By
+    default as for `fed_avg`. `graph` — as for `dadao`; its weights are not used. A gradient reads all rows of its
+    node.
 
     **Raises:** `InputError` for a step size that is not positive, and for a disconnected graph.
 
     **Source:** W. Shi, Q. Ling, G. Wu and W. Yin, *EXTRA: An Exact First-Order Algorithm for Decentralized Consensus
     Optimization*, SIAM J. Optim. 25, 2015 (arXiv 1404.6264).
     """
-    check_positive("step_size", step_size)
-    return Extra(None if graph is None else as_graph(graph), step_size)
+    measured = left_open(step_size)
+    check_positive("step_size", step_size := STEP_SIZE if step_size is None else step_size)
+    return Extra(None if graph is None else as_graph(graph), step_size, measured=measured)

@@ -34,7 +34,12 @@ from ..core.stopping import StoppingRule
 from .client import Client
 from .sharded import Sharded
 
-__all__ = ["Answer", "Federation", "FederationState", "Heard", "Method", "Network", "Reply", "Request", "client_of"]
+__all__ = [
+    "STEP_SIZE", "Answer", "Federation", "FederationState", "Heard", "Method", "Network", "Reply", "Request",
+    "client_of", "left_open",
+]  # fmt: skip
+
+STEP_SIZE = 0.1  # the default for a curvature of about 1
 
 _AT_ONCE = 1 << 17  # numbers in the models and memories of the clients that are simulated side by side
 _MOST_AT_ONCE = 8
@@ -44,23 +49,61 @@ _UNANSWERED = 10
 class Answer(NamedTuple):
     """The end of a training: the common model, the clients' own ones (stacked, or None), and the method's last state.
 
-    `remarks` are sentences for the user, such as the privacy that was spent.
+    `remarks` are sentences for the user, such as the privacy that was spent; `warnings` are reasons to doubt the run;
+    and `failure`, unless it is empty, says why they are no solution although the run converged.
     """
 
     common: PyTree
     personal: PyTree
     state: Any
     remarks: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+    failure: str = ""
+
+
+def left_open(step_size: Any, *with_units: Any, is_plain: bool = True) -> str:
+    """`Method.measured` for the user's arguments, where None stands for a default.
+
+    A number in the units of the model or the loss rules out a change of variables, in which it would mean something
+    else. An optimizer other than SGD (`is_plain`) has its own notion of a step size.
+    """
+    if step_size is not None or not is_plain:
+        return ""
+    return "variables" if all(number is None for number in with_units) else "step"
 
 
 class Method(Solver):
     """A solver for many workers that has something to do before its first round, or after its last one.
 
-    `fallline.federated.train` calls both. `weighs` says whether the method follows the workers' `weights`.
+    `fallline.federated.train` calls both. `weighs` says whether the method follows the workers' `weights`;
+    `differentiates`, whether it asks for gradients; `minimizes`, whether it aims at a minimum of their mean loss; and
+    `needs_layers`, whether it finds layers in the model. The first one may be standardized if there are `least_layers`.
+
+    `measured` is what `train` may choose from the data: `"step"`, the step size; `"variables"`, a change of variables
+    too; or `""`. See `left_open`.
     """
 
     needs: ClassVar[frozenset[str]] = frozenset({"workers"})
     weighs: ClassVar[bool] = False
+    differentiates: ClassVar[bool] = True
+    minimizes: ClassVar[bool] = True
+    needs_layers: ClassVar[bool] = False
+    least_layers: ClassVar[int] = 1
+
+    measured: str = eqx.field(static=True, default="", kw_only=True)
+
+    @property
+    def default_step_size(self) -> Any:
+        """The step size that `train` may cut, or None."""
+        return getattr(self, "step_size", None) if self.measured else None
+
+    def with_step_size(self, step_size: float) -> Method:
+        """The same method with another step size."""
+        return dataclasses.replace(self, step_size=step_size)
+
+    def inherited(self) -> Any:
+        """The variables of an earlier training that this one continues, or None."""
+        return None
 
     def prepared(self, problem: Sharded, x: PyTree, rounds: int) -> tuple[Problem, PyTree, Method]:
         """Problem, start and solver for `minimize`, if it is to take so many rounds."""

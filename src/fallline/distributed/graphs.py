@@ -27,9 +27,10 @@ _MOST_COMPLETE = 16
 
 
 class Graph(eqx.Module):
-    """An undirected, connected graph on the nodes 0, 1, …
+    """An undirected graph on the nodes 0, 1, …
 
-    **Arguments:** `edges` — pairs of nodes, shape `(edges, 2)`; `weights` — one of at least 0 for each, 1 by default.
+    **Arguments:** `edges` — pairs of nodes, shape `(edges, 2)`; `weights` — one of at least 0 for each, 1 by default;
+    `connected` — False allows several components, as the network lasso does.
 
     **Raises:** `InputError` for a loop, an edge that is given twice, a negative weight, and for a node that no path of
     edges with positive weights joins to node 0.
@@ -39,7 +40,7 @@ class Graph(eqx.Module):
     weights: Float[Any, " edges"]
     nodes: int = eqx.field(static=True)
 
-    def __init__(self, edges: Any, weights: Any = None):
+    def __init__(self, edges: Any, weights: Any = None, *, connected: bool = True):
         expected = "pairs of different nodes, numbered from 0, each pair once, such as [(0, 1), (1, 2)]"
         pairs = _numbers("graph", edges, "iu", expected)
         if pairs.shape[1:] != (2,):
@@ -52,7 +53,7 @@ class Graph(eqx.Module):
         if weights.shape != (len(pairs),):
             raise InputError("weights", trees.describe(weights), expected)
         self.edges, self.weights, self.nodes = pairs.astype(np.int32), weights.astype(float), int(pairs.max()) + 1
-        if (labels := components(self.nodes, pairs[weights > 0])).any():
+        if connected and (labels := components(self.nodes, pairs[weights > 0])).any():
             got = f"a disconnected one, without a path from node 0 to node {np.argmax(labels > 0)}"
             raise InputError("graph", got, "a connected graph")
 
@@ -109,9 +110,13 @@ def named_graph(name: str, nodes: int) -> Graph:
     return Graph(np.unique(np.sort(list(pairs[name])), axis=0))
 
 
-def as_graph(graph: Any) -> Graph:
-    """A graph, or the graph of a list of edges."""
-    return graph if isinstance(graph, Graph) else Graph(graph)
+def as_graph(graph: Any, *, connected: bool = True) -> Graph:
+    """A graph, or the graph of a list of edges.
+
+    **Raises:** `InputError` as `Graph`.
+    """
+    edges, weights = (graph.edges, graph.weights) if isinstance(graph, Graph) else (graph, None)
+    return Graph(edges, weights, connected=connected)
 
 
 def graph_for(workers: int, graph: Graph | None) -> Graph:

@@ -31,8 +31,9 @@ the mean of their models, so that these are equal bit for bit. The graph is simu
 
 Use it where each owner has too few rows for a model of their own, the owners fall into unknown groups, and the graph
 mostly joins those of one group. It keeps four vectors of the size of a model for each edge.
-Standardize the features: penalty and residuals measure all coordinates in one unit. A large feature makes the run slow,
-and features that are a million times too small stay unused although the run converges.
+The penalty measures all coordinates in one unit, so the units of the features are part of the problem: a warning names
+those that decide it, and `standardize=True` evens them out. For up to 200 parameters, a run has converged only if no
+step in the metric of the losses lowers its objective by 1%.
 """
 
 from __future__ import annotations
@@ -49,13 +50,16 @@ from jaxtyping import Array, Bool, Float, Int, PyTree
 from ..core import inputs, loop, trees
 from ..core.binding import bind
 from ..core.calls import Calls, strong
-from ..core.errors import InputError, check_count, check_nonnegative, check_positive, warn
+from ..core.errors import InputError, check_count, check_flag, check_nonnegative, check_positive, warn
 from ..core.problem import Problem
+from ..core.result import Quality, Result
 from ..core.solver import with_array_numbers
-from ..core.status import Status
+from ..core.status import Ending, Status
+from ..parts.scaling import column_scales, warn_if_unscaled
 from .federation import Answer, Method
 from .graphs import as_graph, components, graph_for
-from .node_problems import node_of
+from .lasso_checks import features_of, in_standard_units, in_users_units, lower_value, standardized
+from .node_problems import LinearLoss, node_of
 from .replicas import OnGraph, ReplicaState, copies, mean_model, stacked
 from .sharded import Sharded
 
@@ -117,17 +121,23 @@ def _parts(problem: Any, x: PyTree) -> tuple[Sharded, PyTree]:
 
 
 class NetworkLasso(OnGraph):
-    """See `network_lasso`. `warm` is where the run for another strength has ended."""
+    """See `network_lasso`. `warm` is where the run for another strength has ended.
+
+    `prepared` sets `units`, the centers and scales of standardized features, and `doubts`, its warnings.
+    """
 
     strength: Any
     log_scale: Any
     tolerance: Any
     local_steps: int = eqx.field(static=True)
     warm: Admm | None = None
+    standardize: bool = eqx.field(static=True, default=False)
+    units: Any = None
+    doubts: tuple[str, ...] = eqx.field(static=True, default=())
 
     def edges(self, nodes: int) -> tuple[Int[Any, "2 edges"], Float[Any, " edges"]]:
         """The ends of the edges, and λ a_jk."""
-        graph = graph_for(nodes, self.graph)
+        graph = graph_for(nodes, None) if self.graph is None else self.graph
         weights = graph.weights * (nodes / graph.edges.size if self.graph is None else 1)
         return graph.edges.T, self.strength * weights
 
@@ -156,7 +166,8 @@ class NetworkLasso(OnGraph):
         (nodes, like), v, (before, u, _, rho, force, memories) = _parts(problem, state.x), state.replicas, state.admm
         ends, strengths = self.edges(len(v))
         degrees = jnp.zeros(len(v), v.dtype).at[ends].add(1)
-        centers = jnp.zeros_like(v).at[ends].add(before - u) / degrees[:, None]
+        is_alone, degrees = (degrees == 0)[:, None], jnp.maximum(degrees, 1)  # such a node takes proximal steps
+        centers = jnp.where(is_alone, v, jnp.zeros_like(v).at[ends].add(before - u) / degrees[:, None])
 
         def solve(own: PyTree, v: Array, memory: PyTree, a: Array, center: Array) -> Any:
             return node_of(nodes, own, like).solve(v, memory, a, center, self.local_steps)
@@ -172,7 +183,9 @@ class NetworkLasso(OnGraph):
 
         size, floats = jnp.sqrt(degrees @ jnp.sum(v**2, axis=1)), jnp.finfo(v.dtype)
         primal = (trees.norm(u - state.admm.u) + jnp.sqrt(degrees @ errors**2)) / (size + floats.tiny)
-        dual = rho * (trees.norm(z - before) + floats.eps * size)  # a step that is rounded away proves nothing
+        dual = rho * (
+            trees.norm((z - before, is_alone * (v - centers))) + floats.eps * size
+        )  # a step that is rounded away proves nothing
         force = jnp.maximum(force, dual)
         dual /= jnp.maximum(rho * trees.norm(u), force / 10) + floats.tiny
         rounds, residual = state.rounds + 1, jnp.maximum(primal, dual)
@@ -203,11 +216,41 @@ class NetworkLasso(OnGraph):
         return (sums[labels] / np.bincount(labels)[labels, None]).astype(v.dtype), labels
 
     def prepared(self, problem: Sharded, x: PyTree, rounds: int) -> tuple[Problem, PyTree, Method]:
-        self.check(problem, x)
-        return Coupled(problem, with_array_numbers(self, trees.real_dtype(x))), copies(x, problem.workers.count), self
+        solver, loss, dtype = self, problem.loss, trees.real_dtype(x)
+        if self.standardize and not isinstance(loss, LinearLoss):
+            raise InputError("standardize", True, "False, or a linear_loss, whose features are known")
+        if self.standardize:
+            scales = column_scales(features_of(problem))
+            center = scales.center * (loss.kind != "one-class")  # which separates the rows from the origin
+            problem = standardized(problem, dataclasses.replace(scales, center=center), dtype)
+            solver = dataclasses.replace(self, units=(center, scales.scale))
+            x = in_standard_units(x, center, scales.scale)
+        elif isinstance(loss, LinearLoss) and (self.strength > 0 or loss.ridge > 0):
+            solver = dataclasses.replace(
+                self, doubts=warn_if_unscaled("data", features_of(problem), origin_matters=True)
+            )
+        posed = Coupled(problem, with_array_numbers(solver, dtype))
+        solver.check(posed, x)
+        return posed, copies(x, problem.workers.count), solver
 
     def check(self, problem: Problem, x: PyTree) -> None:
-        super().check(problem.nodes if isinstance(problem, Coupled) else problem, x)
+        nodes: Any = problem.nodes if isinstance(problem, Coupled) else problem
+        if self.standardize and self.units is None:
+            raise InputError("standardize", True, "False for `minimize`: `train` and `network_lasso_path` take it")
+        may_be_alone = self.graph is not None and self.graph.nodes < nodes.workers.count
+        OnGraph.check(dataclasses.replace(self, graph=None) if may_be_alone else self, nodes, x)
+
+    def failure(self, problem: Coupled, state: LassoState) -> str:
+        """Why the models of a run that has met its tolerance are no minimum, or ""."""
+        if not state.done:
+            return ""
+        (v, labels), pulls = self.clustered(state), np.zeros(state.replicas.shape)
+        np.add.at(pulls, np.asarray(self.edges(len(v))[0]), np.asarray(state.admm.rho * state.admm.u))
+        return lower_value(problem, v, _parts(problem, state.x)[1], pulls, labels)
+
+    def restored(self, models: PyTree) -> PyTree:
+        """Models for the features in the user's units."""
+        return models if self.units is None else jnp.asarray(in_users_units(models, *self.units))
 
     def cause(self, problem: Problem, state: LassoState, *, key: Array | None) -> str:
         nodes, like = _parts(problem, state.x)
@@ -216,7 +259,9 @@ class NetworkLasso(OnGraph):
     def answer(self, problem: Any, state: LassoState, key: Array) -> Answer:
         (v, labels), common = self.clustered(state), mean_model(state.replicas, _parts(problem, state.x)[1])
         said = f"different models: {labels.max() + 1}; relative residual: {float(state.residual):.2g}"
-        return Answer(common, stacked(v, common), dataclasses.replace(state, x=common), (said,))
+        common, models, replicas = map(self.restored, (common, stacked(v, common), state.replicas))
+        end = dataclasses.replace(state, x=common, replicas=replicas)
+        return Answer(common, models, end, (said,), self.doubts, self.failure(problem, state))
 
 
 def network_lasso(
@@ -226,6 +271,7 @@ def network_lasso(
     log_scale: float | None = None,
     tolerance: float = 1e-4,
     local_steps: int = 20,
+    standardize: bool = False,
 ) -> NetworkLasso:
     """The network lasso (Hallac et al. 2015), for `fallline.federated.train`, which returns a model for each client.
 
@@ -236,31 +282,49 @@ def network_lasso(
     **Arguments:**
     - `strength`: λ, in the units of a gradient of the loss.
     - `graph`: a `Graph` or its edges. By default it is complete up to 16 nodes and exponential above, and the weights
-      at each node sum to 1.
+      at each node sum to 1. It may have several components, and nodes without an edge.
     - `log_scale`: ε, for the non-convex penalty; None for the norm.
     - `tolerance`: the run has converged when both relative residuals are below it.
     - `local_steps`: the steps of a node on its own problem in a round; each counts as a `local_gradient`.
+    - `standardize`: for a `linear_loss`, whether penalty and ridge are on the weights of standardized features. The
+      models are returned for the features as they were given.
 
-    **Raises:** `InputError` for a number out of range or a disconnected graph; and when a run begins, for a graph with
-    another number of nodes than there are workers.
+    **Raises:** `InputError` for a number out of range; and when a run begins, for a graph with more nodes than there
+    are workers.
     """
     check_nonnegative("strength", strength)
     check_positive("tolerance", tolerance)
     check_count("local_steps", local_steps, 1)
     if log_scale is not None:
         check_positive("log_scale", log_scale)
-    graph = None if graph is None else as_graph(graph)
-    return NetworkLasso(graph, 1.0 * strength, log_scale, tolerance, int(local_steps))
+    check_flag("standardize", standardize)
+    graph = None if graph is None else as_graph(graph, connected=False)
+    return NetworkLasso(graph, 1.0 * strength, log_scale, tolerance, int(local_steps), standardize=bool(standardize))
 
 
-class Clustered(NamedTuple):
-    """The solution for one strength: the stacked models, the cluster of each node, the objective, how the run ended."""
+@dataclasses.dataclass(frozen=True, eq=False)
+class Clustered(Result):
+    """The solution for one strength: the stacked models, the cluster of each node, the objective, how the run ended.
+
+    These five can be unpacked and indexed as a tuple. `quality` has the objective beside that of `x0` at all nodes.
+    """
 
     strength: float
     x: PyTree
     clusters: Int[np.ndarray, " nodes"]
     value: float
     status: Status
+    warnings: tuple[str, ...] = ()
+    quality: Quality | None = None
+
+    def __getitem__(self, index: Any) -> Any:
+        return (self.strength, self.x, self.clusters, self.value, self.status)[index]
+
+    def __len__(self) -> int:
+        return 5
+
+    def __str__(self) -> str:
+        return self.summary(f"strength {self.strength:g}: {self.clusters.max() + 1} different models")
 
 
 _value = eqx.filter_jit(Coupled.value)
@@ -280,7 +344,7 @@ def network_lasso_path(
     - `graph`, `options`: as for `network_lasso`, which names the errors too.
 
     **Returns:** for each strength the fields `strength`, `x` (with a leading axis of nodes), `clusters` (a number for
-    each node), `value` (the objective at `x`) and `status`.
+    each node), `value` (the objective at `x`), `status`, `success`, `warnings` and `quality`. Ctrl-C ends the path.
     """
     if not isinstance(problem, Sharded):
         raise InputError("problem", trees.describe(problem), "a Sharded problem, or Clients")
@@ -289,15 +353,22 @@ def network_lasso_path(
     solvers = [network_lasso(float(strength), graph, **options) for strength in strengths]
     like, rebuild = inputs.split(x0)
     nodes: Any = bind(problem, like, rebuild)
-    path, state = [], None
-    for solver in solvers:
-        posed: Any
-        posed, x, _ = solver.prepared(nodes, like, rounds)
-        x, warm = (x, _first(posed.method, posed, x)) if state is None else (state.x, state.admm)
+    posed: Any
+    posed, start, first = max(solvers, key=lambda solver: solver.strength).prepared(nodes, like, rounds)
+    path, state, at_start = [], None, nodes.workers.count * float(_value(posed, start))
+    for solver in (dataclasses.replace(first, strength=solver.strength) for solver in solvers):
+        posed = Coupled(posed.nodes, with_array_numbers(solver, trees.real_dtype(like)))
+        x, warm = (start, _first(posed.method, posed, start)) if state is None else (state.x, state.admm)
         run = loop.run(posed, x, dataclasses.replace(solver, warm=warm), steps=rounds, every=10)
         v, labels = solver.clustered(state := run.state)
-        x = stacked(v, like)
-        path.append(Clustered(solver.strength, rebuild(x), labels, len(v) * float(_value(posed, x)), run.status))
+        x, status = stacked(v, like), run.status
+        if failure := solver.failure(posed, state):
+            status = dataclasses.replace(status, code=np.int32(Ending.POOR_FIT), cause=failure)
+        quality = Quality("objective", value := len(v) * float(_value(posed, x)), at_start, "the start")
+        models = rebuild(solver.restored(x))
+        path.append(Clustered(solver.strength, models, labels, value, status, solver.doubts, quality))
+        if status.ending is Ending.INTERRUPTED:
+            break
     if unfinished := [f"{found.strength:g} ({found.status})" for found in path if not found.status.converged]:
         warn(f"the network lasso did not converge for the strengths {', '.join(unfinished)}")
     return path

@@ -46,6 +46,7 @@ from ..core.inputs import as_floats
 from ..core.problem import Problem
 from ..core.solver import GRADIENT, MINIBATCH
 from .client import at_round, check_optimizer, check_step_size
+from .federation import STEP_SIZE, left_open
 from .replicas import ReplicaState, Replicated, arrivals, copies, lossy_mean, mean_model
 from .sharded import Sharded
 
@@ -148,7 +149,7 @@ def mixing_constants(workers: int, loss_rate: float) -> Mixing:
 
 
 def unreliable_network(
-    step_size: Any = 0.1,
+    step_size: Any = None,
     loss_rate: Any = 0.1,
     *,
     average: str = "models",
@@ -160,7 +161,7 @@ def unreliable_network(
     The result is the mean of the replicas; its `state.models` has them all.
 
     **Arguments:**
-    - `step_size`: γ, a number or a schedule `round -> number`.
+    - `step_size`: γ, a number or a schedule `round -> number`; by default as for `fed_avg`.
     - `loss_rate`: p, in [0, 1); or one for each sender and receiver, shape `(workers, workers)`.
     - `average`: `"models"`; for comparison `"gradients"`, where a worker without an answer uses its own gradient, or
       `"gradients or zero"`, where it uses zero.
@@ -169,7 +170,8 @@ def unreliable_network(
 
     **Raises:** `InputError` for a number out of range; and when a run begins, for more blocks than workers.
     """
-    check_step_size("step_size", step_size)
+    measured = left_open(step_size, is_plain=optimizer is optax.sgd)
+    check_step_size("step_size", step_size := STEP_SIZE if step_size is None else step_size)
     if isinstance(loss_rate, list | tuple) or np.ndim(loss_rate):
         loss_rate = as_floats("loss_rate", loss_rate, "a probability, or one for each sender and receiver", ndim=2)
         check_fraction("loss_rate", loss_rate.min())
@@ -180,4 +182,4 @@ def unreliable_network(
     if blocks is not None:
         check_count("blocks", blocks, 1)
     check_optimizer(optimizer)
-    return UnreliableNetwork(step_size, 1.0 * loss_rate, average, blocks and int(blocks), optimizer)
+    return UnreliableNetwork(step_size, 1.0 * loss_rate, average, blocks and int(blocks), optimizer, measured=measured)

@@ -19,10 +19,11 @@ from ..core.calls import Calls
 from ..core.errors import InputError, check_choice, check_count, check_positive
 from ..core.inputs import as_arrays, as_floats
 from ..core.problem import Problem
-from ..core.tracing.layer_inputs import Layer, layers_of
+from ..core.tracing.layer_inputs import Layer, layer_inputs, layers_of
 from ..distributed.sharded import Batch, Sharded
 from ..distributed.workers import Workers
 from ..parts.generators import generator
+from .variables import Changed, Variables
 
 __all__ = [
     "Clients",
@@ -30,6 +31,7 @@ __all__ = [
     "columns",
     "dirichlet_split",
     "hold_out",
+    "inputs_of_layers",
     "is_finite",
     "layers",
     "length",
@@ -159,7 +161,21 @@ class Clients(Sharded):
 def layers(problem: Sharded, x: PyTree) -> list[Layer]:
     """The dense and convolutional layers of the model in a problem's loss."""
     row = jax.eval_shape(lambda data: problem.rows_of(take(data, 0), jnp.arange(1)), problem.data)
-    return layers_of(lambda x, rows: problem.losses(x, rows), x, row)
+    return layers_of(lambda x, rows: _unchanged(problem)[0].losses(x, rows), x, row)
+
+
+def inputs_of_layers(problem: Sharded, z: PyTree, rows: PyTree) -> list[Float[Array, "places inputs"]]:
+    """For each of these layers what its weights are multiplied with, in the problem's variables."""
+    plain, variables = _unchanged(problem)
+    found = layer_inputs(lambda x, rows: plain.losses(x, rows), variables(z), rows)[1]
+    return found if variables.standard is None else [variables.standard.inputs(found[0]), *found[1:]]
+
+
+def _unchanged(problem: Sharded) -> tuple[Sharded, Variables]:
+    """The problem in the model's own variables, and the change that led from there."""
+    if not isinstance(changed := problem.rebuild, Changed):
+        return problem, Variables()
+    return eqx.tree_at(lambda p: p.rebuild, problem, changed.rebuild), changed.variables
 
 
 def length(own: PyTree) -> int:

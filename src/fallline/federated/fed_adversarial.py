@@ -28,7 +28,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Any
+from typing import Any, ClassVar
 
 import equinox as eqx
 import jax
@@ -65,6 +65,8 @@ class ProjectedAscent(eqx.Module):
 class FedAdversarial(FedAvg):
     """See the module's docstring. `evaluations` of the loss in one attack count as gradients."""
 
+    minimizes: ClassVar[bool] = False
+
     adversary: Any
     evaluations: Any
 
@@ -89,7 +91,7 @@ def _inputs(rows: PyTree) -> tuple[Array, Callable[[Array], PyTree]]:
 
 
 def fed_adversarial(
-    step_size: Any = 0.1,
+    step_size: Any = None,
     radius: float = 0.1,
     *,
     p: float = math.inf,

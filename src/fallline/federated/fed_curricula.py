@@ -129,6 +129,21 @@ class FedCurricula(Federation):
 
     # ---- all else is the base method's
 
+    differentiates = property(lambda self: self.base.differentiates)  # type: ignore[assignment]
+    minimizes = property(lambda self: self.base.minimizes)  # type: ignore[assignment]
+    needs_layers = property(lambda self: self.base.needs_layers)  # type: ignore[assignment]
+    least_layers = property(lambda self: self.base.least_layers)  # type: ignore[assignment]
+
+    @property
+    def default_step_size(self) -> Any:
+        return self.base.default_step_size
+
+    def with_step_size(self, step_size: float) -> Method:
+        return dataclasses.replace(self, base=self.base.with_step_size(step_size))
+
+    def inherited(self) -> Any:
+        return self.base.inherited()
+
     def server_memory(self, problem: Sharded, x: PyTree, key: Array) -> PyTree:
         return self.base.server_memory(problem, x, key)
 
@@ -199,4 +214,6 @@ def fed_curricula(
         raise InputError("client_order", repr(client_order), '"vanilla", or a base such as fed_avg(sampled=5)')
     expert = None if expert is None else inputs.split(expert, name="expert")[0]
     judges = _SCORERS[scorer] if order in ("curriculum", "anti") else ()
-    return FedCurricula(base, 1.0 * until, 1.0 * initial, rounds, expert, judges, order, client_order, pacing)
+    measured = base.measured if expert is None else base.measured and "step"  # an expert is in the model's variables
+    numbers = 1.0 * until, 1.0 * initial, rounds
+    return FedCurricula(base, *numbers, expert, judges, order, client_order, pacing, measured=measured)

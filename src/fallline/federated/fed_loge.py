@@ -31,7 +31,7 @@ A held-out row of a class that its client has never seen has a loss of about 30,
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import equinox as eqx
 import jax
@@ -63,6 +63,10 @@ class Heads(NamedTuple):
 
 class FedLoGe(FedAvg):
     """A client remembers φ_i. Its local steps move the pair of the model, with the head ψ, and φ_i."""
+
+    minimizes: ClassVar[bool] = False
+    needs_layers: ClassVar[bool] = True
+    least_layers: ClassVar[int] = 2  # the norms of the head are in the units of its inputs
 
     norm: Any
     aligned_norm: Any
@@ -166,7 +170,7 @@ def _refined(shape: tuple[int, int], zeros: Any, norm: Any, steps: Any, key: Arr
 
 
 def fed_loge(
-    step_size: Any = 0.1,
+    step_size: Any = None,
     *,
     sparsity: float = 0.6,
     norm: float = 1.0,

@@ -103,10 +103,10 @@ class FedSpeed(FedAvg):
 
 
 def fed_speed(
-    step_size: Any = 0.1,
+    step_size: Any = None,
     *,
-    proximal_step: float = 10.0,
-    radius: Any = 0.1,
+    proximal_step: float | None = None,
+    radius: Any = None,
     mixing: float = 1.0,
     relaxation: float = 0.0,
     corrected: bool = True,
@@ -116,9 +116,10 @@ def fed_speed(
     """FedSpeed (Sun et al. 2023), a method for `train`.
 
     **Arguments:**
-    - `step_size`: η, below λ; a number or a schedule `round -> number`.
-    - `proximal_step`: λ, in the units of the step size. The smaller it is, the nearer a client stays to x.
-    - `radius`: ρ, in the units of x; a number or a schedule. With 0 the method is FedDyn.
+    - `step_size`: η, below λ; a number or a schedule `round -> number`. By default as for `fed_avg`.
+    - `proximal_step`: λ, in the units of the step size, by default 10. The smaller, the nearer a client stays to x.
+    - `radius`: ρ, in the units of x; a number or a schedule, by default 0.1. With 0 the method is FedDyn. If λ or a
+      positive ρ is given, the steps are in the model's own variables.
     - `mixing`: α, from 0 to 1.
     - `relaxation`: β; a client starts from x + β (x − its last y). The authors' code offers 0.1.
     - `corrected`: False keeps h_i at 0. Then ρ = 0 is FedProx, λ = ∞ is FedSAM, and both together are FedAvg.
@@ -127,7 +128,9 @@ def fed_speed(
 
     **Raises:** `InputError` for a number out of range, such as a step size of λ or more.
     """
-    fields = settings(step_size, options)
+    is_zero = isinstance(radius, int | float) and radius == 0
+    fields = settings(step_size, options, with_units=(proximal_step, None if is_zero else radius))
+    proximal_step, radius = 10.0 if proximal_step is None else proximal_step, 0.1 if radius is None else radius
     check_flag("corrected", corrected)
     if corrected or not (isinstance(proximal_step, float) and proximal_step == math.inf):
         check_positive("proximal_step", proximal_step)
@@ -137,7 +140,7 @@ def fed_speed(
     check_choice("server", server, ("all", "sampled"))
     if not is_traced(mixing) and mixing > 1:
         raise InputError("mixing", mixing, "a number from 0 to 1")
-    if not is_traced((first := at_round(step_size, 0), proximal_step)) and first >= proximal_step:
+    if not is_traced((first := at_round(fields["step_size"], 0), proximal_step)) and first >= proximal_step:
         raise InputError("step_size", first, f"less than proximal_step, {proximal_step}: or the local steps overshoot")
     return FedSpeed(
         **fields,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, ClassVar
 
 import equinox as eqx
 import jax
@@ -13,6 +13,7 @@ from jaxtyping import Array, PyTree
 from ..core import trees
 from ..core.calls import Calls
 from ..core.errors import check_count, check_positive
+from ..distributed.federation import left_open
 from ..distributed.sharded import Batch
 from .local import FedAvg, Visit, settings
 
@@ -21,6 +22,8 @@ __all__ = ["fed_zo"]
 
 class FedZO(FedAvg):
     """See `fed_zo`."""
+
+    differentiates: ClassVar[bool] = False
 
     radius: Any
     directions: int = eqx.field(static=True)
@@ -39,7 +42,7 @@ class FedZO(FedAvg):
         return Calls(local_value=1 + min(self.directions, trees.flat_size(x)))
 
 
-def fed_zo(step_size: Any = 0.01, directions: int = 20, *, radius: float = 0.01, **options: Any) -> FedZO:
+def fed_zo(step_size: Any = None, directions: int = 20, *, radius: float | None = None, **options: Any) -> FedZO:
     """FedZO, a method for `train` that never differentiates the loss: g = d/q Σ u (f(y + μu) − f(y))/μ on each batch.
 
     **Arguments:**
@@ -47,10 +50,15 @@ def fed_zo(step_size: Any = 0.01, directions: int = 20, *, radius: float = 0.01,
     - `radius`: μ, in the units of x.
     - `step_size`, `options`: as for `fed_avg`, which names the errors too; the optimizer is Adam by default.
 
+    Step size and μ are 0.01 by default. If neither they nor an optimizer are given, `train` takes them in variables
+    that it measures from values alone.
+
     **Source:** W. Fang and others, *Communication-Efficient Stochastic Zeroth-Order Optimization for Federated
     Learning*, 2022 (arXiv 2201.09531), with the directions and the optimizer that the authors of FZooS gave it.
     """
     check_count("directions", directions, 1)
-    check_positive("radius", radius)
-    fields = settings(step_size, {"optimizer": optax.adam, **options})
+    measured = left_open(step_size, radius, is_plain="optimizer" not in options)
+    check_positive("radius", radius := 0.01 if radius is None else radius)
+    fields = settings(0.01 if step_size is None else step_size, {"optimizer": optax.adam, **options})
+    fields["measured"] = measured
     return FedZO(**fields, radius=1.0 * radius, directions=int(directions))

@@ -104,7 +104,7 @@ class Ferret(FedAvg):
 
 
 def ferret(
-    step_size: Any = 0.1,
+    step_size: Any = None,
     directions: int = 200,
     *,
     server_step_size: Any = None,

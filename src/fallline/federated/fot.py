@@ -21,7 +21,8 @@ inputs' energy. The server needs only sums over the clients.
 
 Departures: a bias is protected too, as the weight of an input that is always 1. ρ is a ratio of energies, where the
 authors' code has norms, and nothing is added to O where it explains enough already. Arrays that belong to no dense or
-convolutional layer, such as those of a normalization or of a convolution in groups, rest after the first task.
+convolutional layer, such as those of a normalization or of a convolution in groups, rest after the first task. By
+default the energy is taken about the inputs' mean: a large mean has nearly all of it, so only that would be kept.
 
 Use it where tasks come one after another and old data are gone. Every task uses up directions: with ε near 1 or narrow
 layers nothing is left to learn with, and the answer says so. The server holds inputs² numbers for each layer.
@@ -29,7 +30,7 @@ layers nothing is left to learn with, and the answer says so. The server holds i
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import equinox as eqx
 import jax
@@ -39,11 +40,10 @@ from jaxtyping import Array, Float, Int, PyTree
 from ..core import trees
 from ..core.calls import Calls
 from ..core.errors import InputError, check_count, check_nonnegative, check_positive, is_traced
-from ..core.tracing.layer_inputs import layer_inputs
 from ..distributed.client import Client
 from ..distributed.federation import FederationState, Network, Reply
 from ..distributed.sharded import Sharded
-from .clients import layers
+from .clients import inputs_of_layers, layers
 from .local import FedAvg, settings
 
 __all__ = ["fot"]
@@ -62,10 +62,18 @@ class Subspaces(NamedTuple):
 class FOT(FedAvg):
     """See the module's docstring. The server remembers `Subspaces`, which begin as `known`."""
 
+    minimizes: ClassVar[bool] = False
+    needs_layers: ClassVar[bool] = True
+
     threshold: Any
     increment: Any
     known: Subspaces | None
+    variables: Any
     sketch_size: int | None = eqx.field(static=True)
+    centered: bool = eqx.field(static=True)
+
+    def inherited(self) -> Any:
+        return self.variables
 
     def server_memory(self, problem: Sharded, x: PyTree, key: Array) -> Subspaces:
         widths = [len(layer.matrix(x)) for layer in layers(problem, x)]
@@ -88,32 +96,34 @@ class FOT(FedAvg):
     def finish(self, network: Network, x: PyTree, server: PyTree, key: Array) -> tuple[PyTree, PyTree]:
         sketches = network.ask(self.sketch, (x, server.bases)).mean
         threshold = jnp.minimum(self.threshold + server.tasks * self.increment, 1)
+        if self.centered:
+            sketches = [(total, rest, whole - mean @ mean, mean) for total, rest, whole, mean in sketches]
         grown = [_grown(*layer, threshold) for layer in zip(server.bases, server.ranks, sketches, strict=True)]
         return x, Subspaces([basis for basis, _ in grown], [rank for _, rank in grown], server.tasks + 1)
 
     def sketch(self, client: Client, memory: PyTree, message: PyTree, key: Array) -> Reply:
-        """The task after the last round: R Ω, ‖R‖² and ‖A‖² of each layer."""
+        """The task after the last round: R Ω, ‖R‖², ‖A‖² and the mean of A, of each layer."""
         (x, bases), problem = message, client.problem
         count = min(_ROWS, problem.largest)
 
         def of_row(place: Array) -> list[Array]:
             row = problem.rows_of(client.own, jnp.minimum(place, client.size - 1)[None])
-            return [a * (place < client.size) for a in layer_inputs(lambda *a: problem.losses(*a), x, row)[1]]
+            return [a * (place < client.size) for a in inputs_of_layers(problem, x, row)]
 
         def add(turn: Array, sums: Any) -> Any:
             inputs, more = jax.vmap(of_row)(turn * count + jnp.arange(count)), []
             for l, (a, basis, (total, *_)) in enumerate(zip(inputs, bases, sums, strict=True)):
-                a = a.reshape(-1, len(basis)).T.astype(basis.dtype)
+                places, a = a.shape[1], a.reshape(-1, len(basis)).T.astype(basis.dtype)
                 rest, drawn = _outside(basis, a), jax.random.fold_in(key, turn * len(bases) + l)
                 omega = jax.random.uniform(drawn, (a.shape[1], total.shape[1]), a.dtype, -1, 1)
-                more.append((rest @ omega, jnp.sum(rest**2), jnp.sum(a**2)))
+                more.append((rest @ omega, jnp.sum(rest**2), jnp.sum(a**2), jnp.sum(a, axis=1) / places**0.5))
             return jax.tree.map(jnp.add, sums, more)
 
-        nothing = jax.tree.map(jnp.zeros_like, [(b[:, : self.sketch_size], b[0, 0], b[0, 0]) for b in bases])
+        nothing = jax.tree.map(jnp.zeros_like, [(b[:, : self.sketch_size], b[0, 0], b[0, 0], b[0]) for b in bases])
         sums = jax.lax.fori_loop(0, -(-client.size // count), add, nothing)
         # The server takes a weighted mean. With weights by size these factors make it a multiple of the plain sum.
         n, weight = client.size, jnp.asarray(problem.weights)[client.number]
-        said = [(total / jnp.sqrt(weight * n), rest / n, whole / n) for total, rest, whole in sums]
+        said = [(total / jnp.sqrt(weight * n), rest / n, whole / n, mean / n) for total, rest, whole, mean in sums]
         return Reply(said, memory, jnp.zeros(()), Calls(local_value=1))
 
     def remarks(self, problem: Sharded, state: FederationState) -> tuple[str, ...]:
@@ -129,10 +139,11 @@ def _outside(basis: Array, columns: Array) -> Array:
 
 def _grown(basis: Array, rank: Array, sketch: Any, threshold: Array) -> tuple[Array, Array]:
     """O and its rank, with the leading directions of a sketch."""
-    total, rest, whole = sketch
+    total, rest, whole, mean = sketch
     vectors, values, _ = jnp.linalg.svd(total.astype(basis.dtype), full_matrices=False)
     missing = rest * jnp.cumsum(values[::-1] ** 2)[::-1] / jnp.sum(values**2)  # the energy outside, before each column
-    count = jnp.sum(missing > jnp.maximum(1 - threshold, jnp.finfo(basis.dtype).eps) * whole)
+    rounding = jnp.finfo(basis.dtype).eps * jnp.maximum(whole, mean @ mean)
+    count = jnp.sum(missing > jnp.maximum((1 - threshold) * whole, rounding))
     columns = jnp.arange(len(basis))
     both = jnp.where(columns < rank, basis, jnp.take(vectors, columns - rank, axis=1, mode="clip"))
     rank = jnp.minimum(rank + count, len(basis))
@@ -140,10 +151,10 @@ def _grown(basis: Array, rank: Array, sketch: Any, threshold: Array) -> tuple[Ar
 
 
 def fot(
-    step_size: Any = 0.1,
+    step_size: Any = None,
     *,
     after: Any = None,
-    threshold: float = 0.95,
+    threshold: float | None = None,
     increment: float = 0.0,
     sketch_size: int | None = None,
     **options: Any,
@@ -155,14 +166,15 @@ def fot(
     **Arguments:**
     - `after`: the result of the task before this one; its layers are found in the loss by themselves.
     - `threshold`: ε, the share of the inputs' energy to protect, above 0 and at most 1; `increment` is added to it for
-      each task that is done.
+      each task that is done. By default the inputs' mean is protected, and 0.95 of their variance.
     - `sketch_size`: s, the columns of Ω and the most directions that a task adds; by default a layer's inputs.
-    - `step_size`, `options`: as for `fed_avg`.
+    - `step_size`, `options`: as for `fed_avg`. All tasks are trained in the variables of the first.
 
     **Raises:** `InputError` for a number out of range; and when a run begins, for a model without layers, or with other
     ones than in `after`.
     """
-    check_positive("threshold", threshold)
+    centered = threshold is None
+    check_positive("threshold", threshold := 0.95 if threshold is None else threshold)
     if not is_traced(threshold) and threshold > 1:
         raise InputError("threshold", threshold, "a share above 0 and at most 1")
     check_nonnegative("increment", increment)
@@ -172,4 +184,5 @@ def fot(
     if after is not None and not (isinstance(known, Subspaces) and known.tasks > 0):
         raise InputError("after", trees.describe(after), "what `train` returned for the last task with `fot`")
     numbers: dict[str, Any] = {"threshold": 1.0 * threshold, "increment": 1.0 * increment}
-    return FOT(**settings(step_size, options), **numbers, known=known, sketch_size=sketch_size and int(sketch_size))
+    numbers |= {"known": known, "variables": getattr(after, "variables", None), "centered": centered}
+    return FOT(**settings(step_size, options), **numbers, sketch_size=sketch_size and int(sketch_size))

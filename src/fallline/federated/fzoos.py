@@ -32,7 +32,7 @@ step. If values are cheap, `fed_zo` takes less time.
 from __future__ import annotations
 
 import dataclasses
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import equinox as eqx
 import jax
@@ -45,7 +45,7 @@ from ..core.calls import Calls
 from ..core.errors import InputError, check_count, check_nonnegative, check_positive
 from ..core.problem import Problem
 from ..distributed.client import Client, at_round, check_step_size
-from ..distributed.federation import Federation, FederationState, Network, Reply
+from ..distributed.federation import Federation, FederationState, Network, Reply, left_open
 from ..distributed.sharded import Sharded
 from .fourier import FourierFeatures, fourier_features
 from .local import as_box
@@ -67,6 +67,8 @@ class Memory(NamedTuple):
 
 class FZooS(Federation):
     """See the module's docstring. The server remembers ν and the seed of the features."""
+
+    differentiates: ClassVar[bool] = False
 
     step_size: Any
     correction: Any
@@ -158,7 +160,7 @@ class FZooS(Federation):
 
 
 def fzoos(
-    step_size: Any = 0.01,
+    step_size: Any = None,
     *,
     local_steps: int = 10,
     correction: float = 1.0,
@@ -166,7 +168,7 @@ def fzoos(
     features: int = 2000,
     nearest: int = 150,
     noise: float = 1e-6,
-    scale: float = 1.0,
+    scale: float | None = None,
     box: tuple[float, float] | None = None,
 ) -> FZooS:
     """FZooS (Shu et al. 2023), a method for `train`. It never differentiates the loss.
@@ -183,9 +185,13 @@ def fzoos(
     - `scale`: the width of the region of interest in each coordinate. Queries lie within a hundredth of it from y.
     - `box`: the least and the largest value of every coordinate; no query is made outside.
 
+    The step size is 0.01 by default, and `scale` 1. If neither they nor `box` are given, `train` takes them in
+    variables that it measures from values alone, 4 d + 2 of them for d parameters. As many and 16 test the result.
+
     **Raises:** `InputError` for a number out of range.
     """
-    check_step_size("step_size", step_size)
+    measured, scale = left_open(step_size, scale, box), 1.0 if scale is None else scale
+    check_step_size("step_size", step_size := 0.01 if step_size is None else step_size)
     check_count("local_steps", local_steps, 1)
     check_count("features", features, 1)
     check_nonnegative("correction", correction)
@@ -196,4 +202,4 @@ def fzoos(
         if count > most:
             raise InputError(name, count, f"at most {most}: a client keeps {_KEPT} queries")
     counts = int(local_steps), int(active), int(features), int(nearest)
-    return FZooS(step_size, 1.0 * correction, 1.0 * noise, 1.0 * scale, as_box(box), *counts)
+    return FZooS(step_size, 1.0 * correction, 1.0 * noise, 1.0 * scale, as_box(box), *counts, measured=measured)

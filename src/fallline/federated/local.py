@@ -25,7 +25,7 @@ from ..core.errors import InputError, check_choice, check_count, check_nonnegati
 from ..core.inputs import as_floats
 from ..core.problem import Problem
 from ..distributed.client import Client, at_round, check_optimizer, check_step_size, descend
-from ..distributed.federation import Federation, Heard, Network, Reply
+from ..distributed.federation import STEP_SIZE, Federation, Heard, Network, Reply, left_open
 from ..distributed.sharded import Batch, Sharded
 
 __all__ = ["FedAvg", "Visit", "as_box", "fed_avg", "fed_nova", "fed_prox", "scaffold", "settings"]
@@ -188,7 +188,7 @@ def as_box(box: Any) -> tuple[float, float] | None:
 
 
 def fed_avg(
-    step_size: Any = 0.1,
+    step_size: Any = None,
     *,
     local_steps: int = 10,
     epochs: float | None = None,
@@ -200,6 +200,7 @@ def fed_avg(
 
     **Arguments:**
     - `step_size`: η, of the clients; `server_step_size`: η_s. Each is a number or a schedule `round -> number`.
+      Without η and `optimizer`, `train` suits the variables and η to the data, in any units; elsewhere η is 0.1.
     - `local_steps`: K, the same for all clients.
     - `epochs`: in its place, each client takes the steps that draw so many times the number of its examples.
     - `sampled`: the number of clients in a round, drawn uniformly; None for all.
@@ -210,7 +211,8 @@ def fed_avg(
     **Source:** H. B. McMahan and others, *Communication-Efficient Learning of Deep Networks from Decentralized Data*,
     AISTATS 2017 (arXiv 1602.05629). Batches are drawn with replacement here.
     """
-    check_step_size("step_size", step_size)
+    measured = left_open(step_size, is_plain=optimizer is optax.sgd)
+    check_step_size("step_size", step_size := STEP_SIZE if step_size is None else step_size)
     check_step_size("server_step_size", server_step_size)
     check_count("local_steps", local_steps, 1)
     check_optimizer(optimizer)
@@ -219,28 +221,36 @@ def fed_avg(
     if sampled is not None:
         check_count("sampled", sampled, 1)
     sizes = [size if callable(size) else 1.0 * size for size in (step_size, server_step_size)]
-    return FedAvg(sizes[0], sizes[1], int(local_steps), epochs, sampled and int(sampled), optimizer)
+    return FedAvg(sizes[0], sizes[1], int(local_steps), epochs, sampled and int(sampled), optimizer, measured=measured)
 
 
-def settings(step_size: Any, options: dict[str, Any], without: tuple[str, ...] = ()) -> dict[str, Any]:
-    """The fields of `FedAvg` for a subclass, from options as `fed_avg` takes them, but for those in `without`."""
+def settings(
+    step_size: Any, options: dict[str, Any], without: tuple[str, ...] = (), with_units: tuple[Any, ...] = ()
+) -> dict[str, Any]:
+    """The fields of `FedAvg` for a subclass, from options as `fed_avg` takes them, but for those in `without`.
+
+    `with_units` has the subclass's own arguments, as for `left_open`.
+    """
     for name in options:
         check_choice("option", name, inspect.signature(fed_avg).parameters.keys() - set(without))
-    return dict(vars(fed_avg(step_size, **options)))
+    base = fed_avg(step_size, **options)
+    return {**vars(base), "measured": base.measured and left_open(None, *with_units)}
 
 
-def fed_prox(step_size: Any = 0.1, proximal: float = 0.1, **options: Any) -> FedProx:
+def fed_prox(step_size: Any = None, proximal: float | None = None, **options: Any) -> FedProx:
     """FedProx: the clients minimize f_i(y) + μ/2 ‖y − x‖², which keeps them near the server's model.
 
-    **Arguments:** `proximal` — μ; `step_size` and `options` — as for `fed_avg`, which names the errors too.
+    **Arguments:** `proximal` — μ, by default 0.1 in the variables of the steps; if it is given, these are the model's.
+    `step_size` and `options` — as for `fed_avg`, which names the errors too.
 
     **Source:** T. Li and others, *Federated Optimization in Heterogeneous Networks*, MLSys 2020 (arXiv 1812.06127).
     """
-    check_nonnegative("proximal", proximal)
-    return FedProx(**settings(step_size, options), proximal=1.0 * proximal)
+    fields = settings(step_size, options, with_units=(proximal,))
+    check_nonnegative("proximal", proximal := 0.1 if proximal is None else proximal)
+    return FedProx(**fields, proximal=1.0 * proximal)
 
 
-def scaffold(step_size: Any = 0.1, **options: Any) -> Scaffold:
+def scaffold(step_size: Any = None, **options: Any) -> Scaffold:
     """SCAFFOLD: the clients step along g − c_i + c, where c_i is their mean gradient in their last round.
 
     **Arguments:** as for `fed_avg`, which names the errors too, without `optimizer`. Messages are twice as long.
@@ -251,7 +261,7 @@ def scaffold(step_size: Any = 0.1, **options: Any) -> Scaffold:
     return Scaffold(**settings(step_size, options, without=("optimizer",)))
 
 
-def fed_nova(step_size: Any = 0.1, epochs: float = 1.0, **options: Any) -> FedNova:
+def fed_nova(step_size: Any = None, epochs: float = 1.0, **options: Any) -> FedNova:
     """FedNova: a client's change is divided by its number of steps, so that taking more steps gives it no more weight.
 
     **Arguments:** as for `fed_avg`, which names the errors too, without `optimizer` and `local_steps`.

@@ -254,6 +254,7 @@ class Server:
         losses = [
             [letters.get(i, _SILENCE).words.get("loss") for i in range(len(self.nodes))] for letters in (before, last)
         ]
+        gains = [gain for gain in np.subtract(*np.array(losses, float)) if not np.isnan(gain)]
         is_personal = any(letter.words.get("is_personal") for letter in last.values())
         own = ("the losses are those of the clients' own models, which stay with them",) * is_personal
         cause = "the nodes do not answer, or not with finite numbers" if ending is Ending.DIVERGED else ""
@@ -270,6 +271,7 @@ class Server:
             calls=state.calls,
             state=state,
             remarks=(*self.refusals, *own, *method.remarks(problem, state)),
+            shortfalls=() if gains and np.mean(gains) > 0 else ("the nodes report no lower loss than at the start",),
         )
 
     def write(self, letter: Letter, chosen: Sequence[int] | None = None) -> dict[int, Letter]:

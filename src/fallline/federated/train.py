@@ -15,21 +15,29 @@ from jaxtyping import Float, PyTree
 from ..core import inputs, loop, trees
 from ..core.calls import Calls
 from ..core.errors import InputError, check_choice, check_count, check_fraction, guard, warn
+from ..core.result import Quality, Result
 from ..core.setup import check_key
 from ..core.solver import Solver, with_array_numbers
-from ..core.status import Status
+from ..core.status import Ending, Status
 from ..distributed.federation import Answer, Federation, Method
+from ..distributed.network_lasso import NetworkLasso
 from ..distributed.node_problems import LinearLoss
+from ..distributed.replicas import ReplicaState
+from ..distributed.slopes import with_mean_inputs
+from .assessment import causes_in, shortfalls
 from .clients import Clients, as_clients, hold_out, is_finite, length, shares, take
+from .conditioning import conditioned, sample_of
 from .local import fed_avg
+from .variables import Variables
 
 __all__ = ["Trained", "default_weights", "train"]
 
 _OF_MINIMIZE = ("stop", "record", "every", "callback", "checkpoint", "progress")
+_FAILED = (Ending.DIVERGED, Ending.POOR_FIT)
 
 
 @dataclasses.dataclass(frozen=True, repr=False)
-class Trained:
+class Trained(Result):
     """The result of `train`.
 
     **Fields:**
@@ -40,6 +48,11 @@ class Trained:
     - `left_out`: for each client that ever sent NaN or nothing, how often.
     - `status`, `history`, `calls`, `state`: as in a `Solution`. A step is a round, and the history has training losses.
     - `remarks`: what else the method has to say.
+    - `success`: whether the final model can be used, at the step limit too. `shortfalls` says why not, and `warnings`
+      has these sentences and other doubts. `quality` has `mean_loss` beside `baseline`, which is that of the same model
+      on the mean of the inputs, a constant prediction; or that of `x0`, for data without inputs and targets.
+    - `variables`: the change of variables that was measured. `state.x` and `state.models` are the model's; what the
+      method remembers beside them is in the variables z of its steps, and `variables(z)` is the model's arrays.
     """
 
     x: PyTree
@@ -54,6 +67,28 @@ class Trained:
     calls: Calls
     state: Any
     remarks: tuple[str, ...]
+    shortfalls: tuple[str, ...] = ()
+    doubts: tuple[str, ...] = ()
+    baseline: float | None = None
+    variables: Variables = dataclasses.field(default_factory=Variables)
+
+    @property
+    def success(self) -> bool:
+        return self.status.ending not in _FAILED and not self.shortfalls
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """The `shortfalls`, and other reasons to doubt the model."""
+        left_out = (f"left out for sending NaN or nothing: {_named(self.left_out)}",) if self.left_out else ()
+        return (*self.shortfalls, *self.doubts, *left_out)
+
+    @property
+    def quality(self) -> Quality:
+        """`mean_loss` beside that of a trivial answer."""
+        name = f"{'held-out' if self.is_tested else 'training'} loss"
+        if self.baseline is None:
+            return Quality(name, self.mean_loss, _mean(self.losses_before), "the start")
+        return Quality(name, self.mean_loss, self.baseline, "a constant prediction")
 
     @property
     def mean_loss(self) -> float:
@@ -94,7 +129,7 @@ class Trained:
         if hasattr(self.state, "bytes_up") and hasattr(self.state, "bytes_down"):
             up, down = float(self.state.bytes_up) / 1e6, float(self.state.bytes_down) / 1e6
             lines.append(f"an average client sent {up:.3g} MB and received {down:.3g} MB")
-        return "\n".join(lines)
+        return self.summary(*lines)
 
     def __repr__(self) -> str:
         return f"<Trained: {'; '.join(str(self).splitlines())}>"
@@ -128,7 +163,9 @@ def train(
     - `loss`: `loss(x, batch) -> losses` of shape `(rows of the batch,)`.
     - `x0`: any pytree of floating arrays, or an Equinox or Flax NNX model.
     - `clients`: a list with one pytree of arrays for each client, such as `(X, y)`, of any lengths.
-    - `method`: one of `fallline.federated` or `fallline.distributed`; by default `fed_avg()`.
+    - `method`: one of `fallline.federated` or `fallline.distributed`; by default `fed_avg()`. If it is given no step
+      size, the columns may have any units: a change of variables and the step size are measured from the clients' data
+      (`fallline.federated.conditioning`), except for a private method. Numbers that you give are used as they are.
     - `rounds`: the step limit.
     - `batch_size`: the examples that a client draws for a gradient, with replacement; None for all of them.
     - `held_out`: the share of each client's rows that is kept for testing, the same rows for every key; or a list like
@@ -161,9 +198,17 @@ def train(
     if isinstance(loss, LinearLoss):
         loss.check_classes(problem.rows)
 
-    if callable(callback := options.get("callback")):  # `minimize` knows only the arrays of the model
-        options["callback"] = lambda seen: callback(dataclasses.replace(seen, point=lambda: rebuild(seen.point())))
-    posed, start, solver = method.prepared(problem, x, rounds) if isinstance(method, Method) else (problem, x, method)
+    sample = sample_of(problem, trees.real_dtype(x))
+    suited = conditioned(problem, x, method, sample)
+    posed, start, solver, variables = suited[:4]
+    if callable(callback := options.get("callback")):  # `minimize` knows only the arrays that it steps in
+
+        def show(seen: Any) -> Any:
+            return callback(dataclasses.replace(seen, point=lambda: rebuild(variables(seen.point()))))
+
+        options["callback"] = show
+    if isinstance(solver, Method):
+        posed, start, solver = solver.prepared(posed, start, rounds)
     run = loop.run(posed, start, solver, steps=rounds, key=key, every=options.pop("every", 10), **options)
     answer = Answer(run.state.x, None, run.state)
     if isinstance(solver, Method):
@@ -171,8 +216,21 @@ def train(
         answer = solver.answer(posed, run.state, jax.random.fold_in(key, int(run.steps) + 1))
 
     is_tested, is_personal = any(map(length, testing)), answer.personal is not None
-    rows = testing if is_tested else training
-    before, after = _judged(loss, rebuild, rows, is_sound, x, answer)
+    rows, status = testing if is_tested else training, run.status
+    if answer.failure:
+        status = dataclasses.replace(status, code=np.int32(Ending.POOR_FIT), cause=answer.failure)
+    if isinstance(solver, NetworkLasso):  # it has its own test, of its own objective
+        lacks = () if status.converged else (f"the network lasso did not converge: {status}",)
+    else:
+        lacks = shortfalls(suited, answer.personal if is_personal else answer.common, sample, is_personal=is_personal)
+    is_cured = (
+        variables.are_changed or getattr(method, "measured", "") == "variables" or isinstance(solver, NetworkLasso)
+    )
+    doubts = _doubts(
+        causes_in(clients, trees.real_dtype(x)), is_cured, has_failed=bool(lacks) or status.ending in _FAILED
+    )
+    answer = _restored(answer, variables)
+    before, after, constant = _judged(loss, rebuild, rows, is_sound, x, answer)
     missed = np.asarray(answer.state.missed) if isinstance(solver, Federation) else np.zeros(len(rows), int)
     left_out = {int(i): int(missed[i]) for i in np.flatnonzero(((missed > 0) | ~is_sound) & (weights > 0))}
     if left_out:
@@ -185,12 +243,36 @@ def train(
         losses_before=before,
         is_tested=is_tested,
         left_out=left_out,
-        status=run.status,
+        status=status,
         history=run.history,
-        calls=run.calls + jax.tree.map(np.subtract, answer.state.calls, run.state.calls),
+        calls=suited.calls + run.calls + jax.tree.map(np.subtract, answer.state.calls, run.state.calls),
         state=answer.state,
-        remarks=answer.remarks,
+        remarks=(*answer.remarks, *suited.remarks),
+        shortfalls=lacks,
+        doubts=(*answer.warnings, *doubts),
+        baseline=None if np.isnan(constant).all() else _mean(constant),
+        variables=variables,
     )
+
+
+def _doubts(causes: Any, is_cured: bool, *, has_failed: bool) -> tuple[str, ...]:
+    """What in the data speaks against the result. It is a warning of Python's too if the training failed."""
+    advice = "standardize the columns, or leave the step size and other lengths to a method that measures them"
+    doubts = (*causes.lasting, *(f"{cause}: {advice}" for cause in causes.of_units if not is_cured))
+    for doubt in doubts * has_failed:
+        warn(f"clients: {doubt}")
+    return doubts
+
+
+def _restored(answer: Answer, variables: Variables) -> Answer:
+    """The answer in the model's own variables."""
+    if not variables.are_changed:
+        return answer
+    state, personal = answer.state, None if answer.personal is None else jax.vmap(variables)(answer.personal)
+    if isinstance(state, ReplicaState):
+        state = dataclasses.replace(state, replicas=jax.vmap(lambda z: trees.flatten(variables(z)))(state.models))
+    state = dataclasses.replace(state, x=variables(state.x))
+    return answer._replace(common=variables(answer.common), personal=personal, state=state)
 
 
 def default_weights(method: Solver, weights: Any) -> Any:
@@ -219,11 +301,14 @@ def _divided(given: Sequence[PyTree], held_out: Any) -> tuple[list[PyTree], list
 
 
 def _judged(loss: Any, rebuild: Any, rows: list[PyTree], is_sound: Any, x0: PyTree, answer: Answer) -> np.ndarray:
-    """The clients' losses on these rows before and after, shape `(2, clients)`."""
-    found = np.full((2, len(rows)), np.nan)
+    """The clients' losses on these rows before, after, and after with the mean of the inputs; shape `(3, clients)`."""
+    found = np.full((3, len(rows)), np.nan)
     if len(some := np.flatnonzero(is_sound & [length(own) > 0 for own in rows])):
         problem = Clients(loss, [rows[i] for i in some]).of_arrays(x0, rebuild)
-        found[:, some] = _losses(problem, x0, answer.common, answer.personal, some)
+        found[:2, some] = _losses(problem, x0, answer.common, answer.personal, some)
+        if (blind := with_mean_inputs(problem.rows)) is not None:
+            problem = eqx.tree_at(lambda p: p.rows, problem, jax.device_put(blind))
+            found[2, some] = _losses(problem, x0, answer.common, answer.personal, some)[1]
     return found
 
 

@@ -44,8 +44,9 @@ from jaxtyping import Array
 
 from ..core import trees
 from ..core.errors import InputError, check_choice, check_nonnegative
+from ..parts.balancing import outlier_warnings
 from ..parts.generators import generator
-from .critic import Units, as_rows, check_size, play
+from .critic import Units, as_rows, check_size, play, warned
 from .density_ratio import LOSSES, Networks
 from .joint_matching import AdversarialModel, Gaussian, Implicit, JointMatching
 
@@ -205,6 +206,7 @@ def _train(
     turns = check_size("critic_steps", critic_steps, 1, 100), check_size("generator_steps", generator_steps, 1, 100)
     size = check_size("batch_size", batch_size)
     units = Units.balanced(rows := x.reshape(len(x), -1))
+    doubts = warned(*outlier_warnings("x", rows))
     critics = {"joint": networks.critic(critic, rows.shape[1] + (0 if laws[1] is None else latent))}
     weights = {}
     for name, (form, weight, inputs) in terms.items():
@@ -218,4 +220,4 @@ def _train(
     game = JointMatching(samples, weights, np.asarray(noise, x.dtype) if noise else None, latent, normals, loss, size)
     run = play(game, (critics, laws), learning_rate, steps, networks.rng, options, turns)
     (decoder, encoder), examples = run.x[1], x[networks.rng.permutation(len(x))[:1000]]
-    return AdversarialModel(decoder, encoder, units, latent, examples, run.status, run.history)
+    return AdversarialModel(decoder, encoder, units, latent, examples, run.status, run.history, doubts)

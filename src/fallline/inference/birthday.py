@@ -19,7 +19,8 @@ from scipy.optimize import brentq
 from scipy.spatial.distance import pdist, squareform
 from scipy.special import betaincinv, gammaincinv
 
-from ..core.errors import InputError, check_fraction, warn
+from ..core.errors import InputError, check_flag, check_fraction, warn
+from ..parts.balancing import balance
 from ..parts.generators import generator
 from .critic import check_size, two_samples
 
@@ -38,7 +39,7 @@ class Diversity:
     - `count`: the estimate, or None where the samples give only a bound.
     - `at_least`, `at_most`: an interval of 95%; `at_most` may be infinite.
     - `collisions`, `trials`: how many of how many pairs were near-duplicates; for `birthday_support`, batches.
-    - `threshold`: the distance below which `diversity` took two samples for the same.
+    - `threshold`: the distance below which `diversity` took two samples for the same, in the widest column's units.
     - `closest`: the row numbers of up to 20 close pairs, the closest first, of shape (pairs, 2). Look at them.
     """
 
@@ -62,7 +63,13 @@ class Diversity:
 
 
 def diversity(
-    generated: Any, real: Any, *, quantile: float = 0.0, batch_size: int = 1000, key: Array | int = 0
+    generated: Any,
+    real: Any,
+    *,
+    quantile: float = 0.0,
+    batch_size: int = 1000,
+    standardize: bool | None = None,
+    key: Array | int = 0,
 ) -> Diversity:
     """How many different samples a generator really has, by the birthday test (Arora, Risteski and Zhang 2018).
 
@@ -75,6 +82,7 @@ def diversity(
     - `quantile`: take this quantile of the distances from real samples to their nearest neighbor, not the least.
     - `batch_size`: generated samples are compared within batches of at most this size, so that the time is linear in
       n; and at most so many real ones set the threshold. `key` draws the batches.
+    - `standardize`: whether each column counts in units of its own spread; by default if their units seem to differ.
 
     **Returns:** a `Diversity`. It has a lower bound and no `count` if there is no near-duplicate, or if there are no
     more than real data might have.
@@ -83,6 +91,9 @@ def diversity(
     """
     generated, real = two_samples(2, wide=True, generated=generated, real=real)
     check_fraction("quantile", quantile)
+    if standardize is not None:
+        check_flag("standardize", standardize)
+    generated, real = map(balance(real, standardize), (generated, real))
     size, rng = check_size("batch_size", batch_size, 10, 20_000), generator(key, "diversity")
     threshold, real_rate = _calibrate(real[rng.permutation(len(real))[:size]], quantile)
     wider = math.sqrt(generated.var(axis=0, dtype=float).sum() / real.var(axis=0, dtype=float).sum())

@@ -23,13 +23,14 @@ from ..core import inputs, loop, trees
 from ..core.calls import Calls
 from ..core.errors import InputError, RunError, check_choice, check_count, check_positive, is_traced, warn
 from ..core.problem import Problem
+from ..core.result import Quality, Result
 from ..core.solution import Solution
 from ..core.solver import Solver, State
-from ..core.status import Ending
+from ..core.status import OWN_TEST, Ending, Status
 
 __all__ = [
     "Contrast", "CriticDistance", "Game", "Units", "as_rows", "batches", "check_size", "difference", "play",
-    "scores", "two_samples",
+    "scores", "two_samples", "warned",
 ]  # fmt: skip
 
 _MOMENTUM = 0.5  # Adam's β₁: a player must soon forget what the other one did before
@@ -187,19 +188,52 @@ def scores(function: Any, *rows: Any) -> Any:
 
 
 @dataclasses.dataclass(frozen=True)
-class CriticDistance:
+class CriticDistance(Result):
     """By how much a critic's mean differs between two samples.
 
     **Fields:** `value`, on rows that the critic has not seen, and its standard `error`: for equal laws it is 0 on
     average, and so may be negative. `training`: the same on the rows that it was trained on, which overstates.
+    `x` is the value too; `status` is that of the training, and `success` is false if there are `warnings`.
     """
 
     value: float
     error: float
     training: float
+    status: Status = dataclasses.field(
+        default_factory=lambda: Status(Ending.CONVERGED, 0, OWN_TEST, solver="the closed form"),
+        repr=False,
+        compare=False,
+    )
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def x(self) -> float:
+        """The distance."""
+        return self.value
+
+    @property
+    def success(self) -> bool:
+        return self.status.ending is not Ending.INTERRUPTED and not self.warnings
+
+    @property
+    def quality(self) -> Quality:
+        """The distance beside what equal laws seldom exceed."""
+        return Quality("distance", self.value, 2 * self.error, "by chance up to", higher_is_better=True)
+
+    def __format__(self, spec: str) -> str:
+        return format(
+            f"{self.value:.3g} ± {self.error:.2g} on held-out rows ({self.training:.3g} on those trained on)", spec
+        )
 
     def __str__(self) -> str:
-        return f"{self.value:.3g} ± {self.error:.2g} on held-out rows ({self.training:.3g} on those trained on)"
+        return self.summary(f"{self}")
+
+
+def warned(*sentences: str) -> tuple[str, ...]:
+    """Give each sentence as a warning, and return them for a result."""
+    for sentence in sentences:
+        warn(sentence)
+    return sentences
 
 
 def difference(first: Any, second: Any) -> tuple[float, float]:
@@ -248,7 +282,7 @@ def as_rows(
     if least > 1 and (given := np.reshape(np.asarray(sample), rows.shape)).itemsize > rows.itemsize:
         ranges, sizes = np.ptp(given, axis=0), np.abs(given[0])
         if (lost := (1e-14 * sizes < ranges) & (ranges < 1e-5 * sizes)).any():
-            warn(f"{name}: column {lost.argmax()} varies too little for 32 bits. Subtract a typical value from it")
+            warn(f"{name}: column {lost.argmax()} varies too little for 32 bits of precision: center it")
     return rows
 
 

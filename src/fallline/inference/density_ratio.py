@@ -22,12 +22,14 @@ from jaxtyping import Array, Float
 from scipy.special import expit
 
 from ..core import trees
-from ..core.errors import InputError, check_choice, in_one_line, warn
+from ..core.errors import InputError, check_choice, in_one_line
 from ..core.inputs import as_floats
 from ..core.memory import check_allocation
-from ..core.status import Status
+from ..core.result import Quality, Result
+from ..core.status import Ending, Status
+from ..parts.balancing import outlier_warnings
 from ..parts.generators import generator
-from .critic import Contrast, CriticDistance, Units, as_rows, check_size, difference, play, scores, two_samples
+from .critic import Contrast, CriticDistance, Units, as_rows, check_size, difference, play, scores, two_samples, warned
 
 __all__ = ["LOSSES", "LogRatio", "Networks", "adversarial_loss", "log_ratio"]
 
@@ -126,11 +128,12 @@ class Networks:
 
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
-class LogRatio:
+class LogRatio(Result):
     """A learned log q/p. Call it with points of shape (n, ...) for an array of shape (n,).
 
     **Fields:** `critic`, the module, which takes one row in `units`; `held_out` and `training`, its values on these
-    rows of both samples; the `status` of the training.
+    rows of both samples; the `status` of the training. `x` is the critic too; `success` is false if there are
+    `warnings`.
     """
 
     critic: Any
@@ -138,6 +141,21 @@ class LogRatio:
     held_out: tuple[np.ndarray, ...]
     training: tuple[np.ndarray, ...]
     status: Status
+    warnings: tuple[str, ...] = ()
+
+    x = property(lambda self: self.critic)
+
+    @property
+    def success(self) -> bool:
+        return self.status.ending is not Ending.INTERRUPTED and not self.warnings
+
+    @property
+    def quality(self) -> Quality:
+        """`accuracy` beside that of guessing."""
+        return Quality("held-out accuracy", self.accuracy, 0.5, "guessing", higher_is_better=True)
+
+    def __str__(self) -> str:
+        return self.summary(f"symmetric KL {self.divergence()}")
 
     def __call__(self, points: Any) -> Float[Array, " n"]:
         return scores(self.critic, self.units(as_rows("points", points, 1, len(self.units.center))))
@@ -154,7 +172,7 @@ class LogRatio:
         """
         check_choice("name", name, _DIVERGENCES)
         held_out, training = (difference(*_DIVERGENCES[name](*values)) for values in (self.held_out, self.training))
-        return CriticDistance(*held_out, training[0])
+        return CriticDistance(*held_out, training[0], self.status, self.warnings)
 
     def __repr__(self) -> str:
         return f"<LogRatio: accuracy {self.accuracy:.1%}; symmetric KL {self.divergence()}>"
@@ -200,9 +218,7 @@ def log_ratio(
     if learning_rate is None:
         learning_rate = max(5e-3, 0.3 / x.shape[1]) if isinstance(critic, str) and critic == "quadratic" else 5e-3
     rng, units = generator(key, "log_ratio"), Units.of(both := np.concatenate([x, y]), by_column=True)
-    bulk = np.ptp(np.quantile(both, [0.01, 0.99], axis=0, method="nearest"), axis=0)
-    if (hidden_by_outliers := (bulk > 0) & (units.spread > 3 * bulk)).any():
-        warn(f"x, y: outliers in column {hidden_by_outliers.argmax()} hide its other values. Clip or transform it")
+    doubts = warned(*outlier_warnings("x, y", both))
     start = Networks(rng, x.dtype, width, hidden).critic(critic, x.shape[1])
     parts = (np.split(rng.permutation(units(a)), np.cumsum([len(a) // 4, min(len(a) // 8, _GUARD)])) for a in (x, y))
     held_out, guard, training = zip(*parts, strict=True)
@@ -212,10 +228,12 @@ def log_ratio(
     found = LogRatio(run.x[0], units, new, seen, run.status)
     slope, error = difference(new[0] * expit(-new[0]), new[1] * expit(new[1]))  # of the likelihood of c·f, at c = 1
     if found.accuracy > 0.98:
-        warn(
+        doubts += warned(
             f"x, y: {found.accuracy:.0%} of the held-out rows are told apart, so the samples hardly overlap. "
             "The size of the ratio, and all divergences but 'js', depend on the training and not on the data"
         )
     elif slope > 5 * error:
-        warn("steps: the ratio is too flat, and divergences are too small. Take more, or a larger learning_rate")
-    return found
+        doubts += warned(
+            "steps: the ratio is too flat, and divergences are too small. Take more, or a larger learning_rate"
+        )
+    return dataclasses.replace(found, warnings=doubts)

@@ -1,6 +1,8 @@
 """Forecasts of a series by an autoregression, averaged over the confidence distribution of its parameters.
 
-    yₜ = c + Σₖ φₖ yₜ₋ₖ + σ εₜ,   k in `lags`,  εₜ standard normal
+    yₜ = c + b t + sₜ + Σₖ φₖ yₜ₋ₖ + σ εₜ,   k in `lags`,  εₜ standard normal
+
+The trend b t and the season sₜ, which repeats, are there if the record clearly has them.
 
 For given parameters and the record's last values, each future value is normal, and so is their total. The means follow
 the recursion without noise; the variance of step h is σ² Σ_{j<h} ψⱼ², where ψ is the response to one shock.
@@ -21,6 +23,8 @@ from jaxtyping import Float
 from ..core.errors import InputError, check_count, check_counts, check_flag, warn
 from ..core.inputs import as_float64
 from ..parts.generators import generator
+from ..parts.scaling import column_scales
+from .calendar_terms import Terms, season_in, trend_chance
 from .predictive import Predictive, check_draws, tails
 from .regression import Regression, regression
 
@@ -30,6 +34,9 @@ TOO_SHORT = "The record is too short to try ten such forecasts in its own past."
 _GROWTH = 10  # a fitted model that explodes is followed until it has multiplied a shock by this
 _WILD = 100  # a draw is left out if its response to a shock gets this many times as large as the fitted model's
 _ORIGINS, _DRAWS = 200, 2000  # the most forecasts of a backtest, and the draws of each
+_OWN_DRAWS = 500  # in the backtest that every forecast makes of itself
+_CLEAR, _POSSIBLE = 0.002, 0.02  # the p-values below which a trend is fitted, and is named
+_FAILED = 0.005  # the chance of holding so seldom, below which a backtest has failed
 
 
 class _Futures(NamedTuple):
@@ -56,12 +63,34 @@ class Forecast(Predictive):
     """The `Predictive` of the next steps of a series, of shape (steps,). Print it.
 
     `interval()` has the ends for each step, `total().interval()` those of their sum, and `rvs` draws whole paths.
-    `plug_in` is the usual forecast, which trusts its estimates. `notes` says in words what speaks against the model.
+    `plug_in` is the usual forecast, which trusts its estimates. `notes`, also named `warnings`, say in words what
+    speaks against the model. `terms` has its trend and season; `backtest` says how often such intervals held in the
+    record's past, or is None; and `success` is false if that was too seldom.
     """
 
-    def __init__(self, futures: _Futures, record: Any, lags: Any, notes: Sequence[str] = (), plug_in: Any = None):
+    def __init__(
+        self,
+        futures: _Futures,
+        record: Any,
+        lags: Any,
+        notes: Sequence[str] = (),
+        plug_in: Any = None,
+        terms: Terms | None = None,
+        backtest: Backtest | None = None,
+    ):
         super().__init__(scipy.stats.norm(*futures.of_steps()), plug_in=plug_in)
         self._futures, self.record, self.lags, self.notes = futures, record, lags, tuple(notes)
+        self.terms, self.backtest = terms or Terms(), backtest
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """The `notes`."""
+        return self.notes
+
+    @property
+    def success(self) -> bool:
+        """Whether such intervals held about as often as they say, as far as the record's past tells."""
+        return self.backtest is None or not self.backtest.failure
 
     def rvs(self, size: int, *, key: Any = 0) -> Float[np.ndarray, "size steps"]:
         """Paths of the series, each with one draw of the parameters."""
@@ -88,16 +117,23 @@ class Forecast(Predictive):
         rows = {"": ["median", "90% from", "to"], **self.table()}
         width = max(len(cell) for row in rows.values() for cell in row) + 2
         lines = [f"{name:8}" + "".join(cell.rjust(width) for cell in row) for name, row in rows.items()]
+        if self.terms.count:
+            lines.append(f"The model has {self.terms}.")
         if self.plug_in is not None:
-            try:
-                lines.append(str(backtest(self.record, self.shape[0], lags=self.lags)))
-            except InputError:
-                lines.append(TOO_SHORT)
+            lines.append(str(self.backtest or TOO_SHORT))
         return "\n".join([*lines, *self.notes])
 
 
 def forecast(
-    y: Any, steps: int = 1, *, lags: Any = 1, bootstrap: bool = False, draws: int = 10_000, key: Any = 0
+    y: Any,
+    steps: int = 1,
+    *,
+    lags: Any = 1,
+    trend: bool | str = "auto",
+    season: int | str | None = "auto",
+    bootstrap: bool = False,
+    draws: int = 10_000,
+    key: Any = 0,
 ) -> Forecast:
     """Intervals for the next values of a series, and for their total, that allow for a short record.
 
@@ -105,12 +141,15 @@ def forecast(
     - `y`: the record, of shape (n,), at equal distances in time, the oldest first. Take the logarithm of what grows by
       a share each step.
     - `steps`: how far ahead.
-    - `lags`: on how many earlier values one depends, or on which: `(1, 12, 13)` for months with a season.
+    - `lags`: on how many earlier values one depends, or on which: `(1, 12, 13)` for months whose season drifts.
+    - `trend`: whether the model has a linear trend; with `"auto"` if its p-value is below 0.002.
+    - `season`: the period of a pattern that repeats, such as 12 for months, or None. `"auto"` looks for one of up to 60
+      steps that the record has three times.
     - `bootstrap`: draw the parameters by resampling the residuals, which also corrects the bias of least squares.
     - `draws`, `key`: how many draws of the parameters, and their key or seed.
 
     **Returns:** a `Forecast`. Printed, it also says how often such intervals held in the record's own past; that
-    check is always made without the bootstrap.
+    check is always made without the bootstrap. If they held clearly too seldom, a warning says so.
 
     **Raises:** `InputError` for a record that is too short or has no noise, and for more steps than a series that
     explodes allows. Within that horizon a warning says that it explodes.
@@ -118,17 +157,26 @@ def forecast(
     y, steps, lags = _checked(y, steps, lags)
     check_flag("bootstrap", bootstrap)
     check_draws("draws", draws, steps + (len(y) if bootstrap else lags[-1]))
-    fit, random = _fit(y, lags), generator(key, "forecast")
-    notes = [*_explosion(fit, lags, steps), *_missed_lag(fit, lags)]
-    drawn = _bootstrap(y, lags, fit, int(draws), random) if bootstrap else fit.draw(int(draws), random)
-    futures, plug_in = _futures(y, steps, lags, fit, *drawn)
+    terms, of_trend = _terms(y, lags, trend, season)
+    fit, random = _fit(y, lags, terms), generator(key, "forecast")
+    notes = [*_explosion(fit, lags, steps), *_missed_lag(fit, lags), *of_trend]
+    drawn = _bootstrap(y, lags, terms, fit, int(draws), random) if bootstrap else fit.draw(int(draws), random)
+    futures, plug_in = _futures(y, steps, lags, terms, fit, *drawn)
     if (wild := 1 - len(futures.means) / draws) >= 0.001:
         notes.append(f"{wild:.1%} of the draws explode within {steps} steps, and are left out.")
     if y.min() >= 0 and (below := futures.cdf(np.zeros(steps)).max()) > 0.05:
         notes.append(f"The record is never negative, the forecast up to {below:.0%} of the time: try its square roots.")
-    if not bootstrap and steps > max(1, len(y) / 20) and _may_wander(fit):
+    if not bootstrap and steps > max(1, len(y) / 20) and _may_wander(fit, lags, terms):
         notes.append("This may be a random walk. Later steps then hold too seldom, except with `bootstrap=True`.")
-    return Forecast(futures, y, lags, notes, Forecast(plug_in, y, lags))
+    if fit.residuals.std() > 3 * column_scales(fit.residuals).scale:
+        place = lags[-1] + np.argmax(np.abs(fit.residuals))
+        notes.append(f"Outliers, such as y[{place}], set the width of the intervals: replace them, or take logarithms.")
+        warn(notes[-1])
+    past = _backtest(y, steps, lags, terms, 0.9, None, _OWN_DRAWS)
+    if past is not None and past.failure:
+        notes.append(f"Do not trust the intervals: {past.failure}. Try `trend`, `season`, other `lags`, or logarithms.")
+        warn(notes[-1])
+    return Forecast(futures, y, lags, notes, Forecast(plug_in, y, lags), terms, past)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -140,6 +188,16 @@ class Backtest:
     held: Float[np.ndarray, " steps+1"]
     plug_in_held: Float[np.ndarray, " steps+1"]
 
+    @property
+    def failure(self) -> str:
+        """Which intervals held less often than chance allows, counting forecasts that do not overlap; or ""."""
+        steps = len(self.held) - 1
+        for name, held, length in (("step 1", self.held[0], 1), ("the total", self.held[-1], steps)):
+            trials = -(-self.forecasts // length)
+            if scipy.special.bdtr(round(held * trials), trials, self.level) < _FAILED:
+                return f"in the record's past, {100 * self.level:g}% intervals for {name} held {held:.0%}"
+        return ""
+
     def __str__(self) -> str:
         if self.forecasts < 10:
             return TOO_SHORT
@@ -148,29 +206,47 @@ class Backtest:
         return f"{said} {first}." if len(self.held) == 2 else f"{said}\n{first} for step 1, {total} for the total."
 
 
-def backtest(y: Any, steps: int = 1, *, lags: Any = 1, level: float = 0.9, window: int | None = None) -> Backtest:
+def backtest(
+    y: Any,
+    steps: int = 1,
+    *,
+    lags: Any = 1,
+    trend: bool | str = "auto",
+    season: int | str | None = "auto",
+    level: float = 0.9,
+    window: int | None = None,
+) -> Backtest:
     """Forecast a record's own past, each time from what came before, and count how often the intervals held.
 
-    `y`, `steps` and `lags` are those of `forecast`. Each forecast sees the last `window` values, or else all earlier
+    The other arguments are those of `forecast`. Each forecast sees the last `window` values, or else all earlier
     ones, from five more than the model needs. At most the last 200 are made. Forecasts of several steps overlap, so
-    their shares are less certain than their number suggests.
+    their shares are less certain than their number suggests. `"auto"` is decided once, from the last `window` values.
 
     **Raises:** `InputError` as `forecast` does, and if the record leaves nothing to forecast.
     """
-    (y, steps, lags), (low, high) = _checked(y, steps, lags), tails(level)
+    y, steps, lags = _checked(y, steps, lags)
     if window is not None:
         check_count("window", window, _shortest(lags))
-    first, random, found = int(window or _shortest(lags) + 5), np.random.default_rng(0), []
+    terms = _terms(y[-int(window or 0) :], lags, trend, season)[0]
+    if (found := _backtest(y, steps, lags, terms, level, window, _DRAWS)) is None:
+        first = int(window or _shortest(lags) + terms.count + 5)
+        raise InputError("y", f"{len(y)} values", f"at least {first + steps}, with noise in the first {first}")
+    return found
+
+
+def _backtest(y: Any, steps: int, lags: Any, terms: Terms, level: float, window: Any, draws: int) -> Backtest | None:
+    first, random, found = int(window or _shortest(lags) + terms.count + 5), np.random.default_rng(0), []
+    low, high = tails(level)
     for end in range(first, len(y) - steps + 1)[-_ORIGINS:]:
         past = y[end - first if window else 0 : end]
         try:
-            fit = _fit(past, lags)
-            both = _futures(past, steps, lags, fit, *fit.draw(_DRAWS, random))
+            fit = _fit(past, lags, terms)
+            both = _futures(past, steps, lags, terms, fit, *fit.draw(draws, random))
         except InputError:  # there would have been no forecast
             continue
         found.append([futures.cdf(y[end : end + steps]) for futures in both])
     if not found:
-        raise InputError("y", f"{len(y)} values", f"at least {first + steps}, with noise in the first {first}")
+        return None
     return Backtest(level, len(found), *np.mean((low <= np.array(found)) & (np.array(found) <= high), axis=0))
 
 
@@ -179,11 +255,40 @@ def lagged(y: Any, lags: Any) -> tuple[Float[np.ndarray, "rows lags"], Float[np.
     return y[np.arange(lags[-1], len(y))[:, None] - lags], y[lags[-1] :]
 
 
-def _fit(y: Any, lags: Any) -> Regression:
-    fit = regression(*lagged(y, lags))
+def _terms(y: Any, lags: Any, trend: Any, season: Any) -> tuple[Terms, list[str]]:
+    """The terms of the model, and a note on a trend that is not clear enough to be among them."""
+    if not (finds_trend := isinstance(trend, str) and trend == "auto"):
+        check_flag("trend", trend)
+    if not (finds_season := isinstance(season, str) and season == "auto") and season is not None:
+        check_count("season", season, 2)
+    terms = Terms(not finds_trend and bool(trend), None if finds_season or season is None else int(season))
+    if len(y) < (least := _shortest(lags) + terms.count):
+        raise InputError("y", f"{len(y)} values", f"at least {least} for these lags and {terms}")
+    if len(y) < least + 3 or not (plain := _regression(y, lags, terms)).sigma > 1e-14 * np.abs(y).max():
+        return terms, []
+    if finds_season and (period := season_in(plain)) and period not in lags:
+        plain = _regression(y, lags, terms := terms._replace(season=period))
+    chance = trend_chance(plain, _regression(y, lags, terms._replace(trend=True))) if finds_trend else 1.0
+    if chance < _CLEAR:
+        return terms._replace(trend=True), []
+    return terms, [f"The record may have a trend (p = {chance:.2g}): try `trend=True`."] * (chance < _POSSIBLE)
+
+
+def _regression(y: Any, lags: Any, terms: Terms) -> Regression:
+    rows, targets = lagged(y, lags)
+    return regression(np.hstack([rows, terms.at(np.arange(lags[-1], len(y)))]), targets)
+
+
+def _levels(betas: Any, fit: Regression, lags: Any, terms: Terms, times: Any) -> Float[np.ndarray, "draws times"]:
+    """c + b t + sₜ for each row of `betas`."""
+    return (betas[:, 0] - betas[:, 1:] @ fit.center)[:, None] + betas[:, 1 + len(lags) :] @ terms.at(times).T
+
+
+def _fit(y: Any, lags: Any, terms: Terms) -> Regression:
+    fit = _regression(y, lags, terms)
     if fit.sigma <= 1e-14 * np.abs(y).max():
         raise InputError("y", "a series that its own past explains exactly", "one with some noise")
-    if len(fit.root) <= len(lags):
+    if len(fit.root) <= len(lags) + terms.count:
         raise InputError("y", "a series whose earlier values are constant or repeat exactly", "one with more noise")
     return fit
 
@@ -196,12 +301,14 @@ def _run(start: Any, lags: Any, phis: Any, shocks: Any) -> Float[np.ndarray, "dr
     return series[len(start) :].T
 
 
-def _futures(y: Any, steps: int, lags: Any, fit: Regression, betas: Any, sigmas: Any) -> tuple[_Futures, _Futures]:
+def _futures(
+    y: Any, steps: int, lags: Any, terms: Terms, fit: Regression, betas: Any, sigmas: Any
+) -> tuple[_Futures, _Futures]:
     """What follows the record for the draws that do not explode, and for the estimate."""
     betas, sigmas = np.vstack([fit.beta, betas]), np.vstack([fit.sigma, sigmas])
-    phis = betas[:, 1:]
+    phis = betas[:, 1 : 1 + len(lags)]
     with np.errstate(over="ignore", invalid="ignore"):
-        means = _run(y[-lags[-1] :], lags, phis, np.outer(betas[:, 0] - phis @ fit.center, np.ones(steps)))
+        means = _run(y[-lags[-1] :], lags, phis, _levels(betas, fit, lags, terms, len(y) + np.arange(steps)))
         responses = _run(np.zeros(lags[-1]), lags, phis, sigmas * (np.arange(steps) == 0))
         growth = np.abs(responses / sigmas).max(1)
         kept = 1 + np.flatnonzero(growth[1:] <= min(_WILD * growth[0], 1e50))
@@ -210,13 +317,15 @@ def _futures(y: Any, steps: int, lags: Any, fit: Regression, betas: Any, sigmas:
     return _Futures(means[kept], responses[kept]), _Futures(means[:1], responses[:1])
 
 
-def _bootstrap(y: Any, lags: Any, fit: Regression, draws: int, random: np.random.Generator) -> tuple[Any, Any]:
+def _bootstrap(
+    y: Any, lags: Any, terms: Terms, fit: Regression, draws: int, random: np.random.Generator
+) -> tuple[Any, Any]:
     """Draws of β and σ: the estimates are as far from them as estimates from simulated records are from the fit."""
-    start, phi, count = y[: lags[-1]], fit.beta[1:], len(fit.residuals)
+    start, phi, count = y[: lags[-1]], fit.beta[1 : 1 + len(lags)], len(fit.residuals)
     noise = random.choice(fit.residuals, (draws, count)) * np.sqrt(count / fit.freedom)
-    betas, sigmas = [], []
-    for rest in _run(start, lags, np.tile(phi, (draws, 1)), fit.beta[0] - phi @ fit.center + noise):
-        again = regression(*lagged(np.append(start, rest), lags))
+    betas, sigmas, levels = [], [], _levels(fit.beta[None], fit, lags, terms, np.arange(lags[-1], len(y)))
+    for rest in _run(start, lags, np.tile(phi, (draws, 1)), levels + noise):
+        again = _regression(np.append(start, rest), lags, terms)
         if again.sigma > 1e-6 * fit.sigma:  # not where all residuals that were drawn are the same
             beta = np.append(again.design(fit.center[None]) @ again.beta, again.beta[1:])
             betas.append(fit.beta - (beta - fit.beta) * fit.sigma / again.sigma)
@@ -227,7 +336,7 @@ def _bootstrap(y: Any, lags: Any, fit: Regression, draws: int, random: np.random
 def _explosion(fit: Regression, lags: Any, steps: int) -> list[str]:
     """Say so if the fitted model explodes, and refuse steps beyond its horizon."""
     polynomial = np.zeros(lags[-1] + 1)
-    polynomial[0], polynomial[lags] = 1, -fit.beta[1:]
+    polynomial[0], polynomial[lags] = 1, -fit.beta[1 : 1 + len(lags)]
     growth = np.abs(np.roots(polynomial)).max()
     if growth <= 1:
         return []
@@ -239,9 +348,11 @@ def _explosion(fit: Regression, lags: Any, steps: int) -> list[str]:
     return [note]
 
 
-def _may_wander(fit: Regression) -> bool:
+def _may_wander(fit: Regression, lags: Any, terms: Terms) -> bool:
     """Whether Σₖ φₖ is above ½, and may be 1 by Dickey and Fuller's test at 5%. Least squares makes it too small."""
-    return bool(1 - fit.beta[1:].sum() < min(0.5, 2.86 * fit.sigma * float(np.linalg.norm(fit.root[:, 1:].sum(1)))))
+    phis = slice(1, 1 + len(lags))
+    error = fit.sigma * float(np.linalg.norm(fit.root[:, phis].sum(1)))
+    return bool(1 - fit.beta[phis].sum() < min(0.5, (3.41 if terms.trend else 2.86) * error))
 
 
 def _missed_lag(fit: Regression, lags: Any) -> list[str]:

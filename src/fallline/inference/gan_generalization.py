@@ -43,6 +43,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import equinox as eqx
+import jax
 import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float
@@ -50,11 +51,26 @@ from scipy.optimize import linear_sum_assignment
 from scipy.spatial.distance import cdist
 
 from ..core import trees
-from ..core.errors import InputError, check_choice, check_positive, in_one_line
+from ..core.errors import InputError, check_choice, check_flag, check_positive, in_one_line
 from ..core.inputs import as_floats
 from ..core.memory import check_allocation
+from ..core.result import Result
+from ..parts.balancing import outlier_warnings
 from ..parts.generators import generator
-from .critic import Contrast, CriticDistance, Game, Units, as_rows, check_size, difference, play, scores, two_samples
+from ..parts.scaling import column_scales, warn_if_unscaled
+from .critic import (
+    Contrast,
+    CriticDistance,
+    Game,
+    Units,
+    as_rows,
+    check_size,
+    difference,
+    play,
+    scores,
+    two_samples,
+    warned,
+)
 from .restricted_critics import Inverses, Mixtures, Neurons, check_slope
 
 __all__ = [
@@ -76,6 +92,7 @@ def critic_distance(
     slope: float = 0.5,
     starts: int = _STARTS,
     steps: int = _STEPS,
+    standardize: bool = False,
     key: Array | int = 0,
     **options: Any,
 ) -> CriticDistance:
@@ -87,31 +104,37 @@ def critic_distance(
       Gaussians; "invertible", for networks of `layers` layers whose activation has the least slope `slope`; or the
       statistics T of an exponential family, a function from rows (n, d) to an array (n, k), which needs no training.
       A step for "invertible" takes time d³: with 64 features the defaults take a minute. Like W₁, "gaussian"
-      overlooks a column in far smaller units than the others; for "mixture" and "invertible" it is stretched.
+      overlooks a column in far smaller units than the others, and warns; for the other two it is stretched.
+    - `standardize`: whether the distance is that of columns, or statistics, in units of their spread in `real`.
     - `bound`: on the critic's weights, for data with mean 0 and spread 1. Compare distances at the same bound only.
     - `starts`: so many critics take `steps` steps each, and the best on the training rows is measured.
     - `key`: for all that is random. `options`: `callback`, `checkpoint` and `progress` of `minimize`.
 
     **Raises:** `InputError` for samples and numbers that cannot be used; `RunError` if the training diverges.
     """
-    x, y = two_samples(8, generated=generated, real=real)
+    x, y = two_samples(8, wide=standardize is True and not callable(critic), generated=generated, real=real)
     check_positive("bound", bound)
     check_slope(slope)
     components, layers = check_size("components", components), check_size("layers", layers, 1, 100)
     starts, rng = check_size("starts", starts, 2), generator(key, "critic_distance")
     if callable(critic):
         x, y = _statistics(critic, x), _statistics(critic, y)
+    has_units = callable(critic) or (isinstance(critic, str) and critic == "gaussian")
+    x, y, doubts = _compared(x, y, "real", y if callable(critic) else real, standardize, has_units=has_units)
     (x, new_x), (y, new_y) = (np.array_split(rng.permutation(a), 2) for a in (x, y))
     if callable(critic):
         gap = x.mean(axis=0) - y.mean(axis=0)  # W_F = ‖E_p T − E_q T‖
         length = float(np.linalg.norm(gap))
-        return CriticDistance(*difference(new_x @ gap / (length or 1), new_y @ gap / (length or 1)), length)
+        return CriticDistance(
+            *difference(new_x @ gap / (length or 1), new_y @ gap / (length or 1)), length, warnings=doubts
+        )
     check_choice("critic", critic, ("gaussian", "mixture", "invertible"))
 
     def draw(*shape: int) -> Any:
         check_allocation("starts", starts, 64 * starts * math.prod(shape), "take fewer, or fewer features")
         return (rng.normal(size=(starts, *shape)) / math.sqrt(shape[-1] if shape else 1)).astype(x.dtype)
 
+    x, y, new_x, new_y = (a.astype(jax.dtypes.canonicalize_dtype(a.dtype)) for a in (x, y, new_x, new_y))
     units = Units.of(y) if critic == "gaussian" else Units.balanced(y)
     d, most = x.shape[1], np.asarray(bound, x.dtype)
     if critic == "gaussian":
@@ -120,12 +143,25 @@ def critic_distance(
         start = Mixtures(draw(2, components, d), draw(2, components), most)
     else:
         start = Inverses(draw(2, layers, d, d), draw(2, layers, d), most, np.asarray(slope, x.dtype))
-    (found,) = play(Contrast(units(x), units(y), _gaps, _BATCH), (start,), _RATE, steps, rng, options).x
+    run = play(Contrast(units(x), units(y), _gaps, _BATCH), (start,), _RATE, steps, rng, options)
+    (found,) = run.x
     unit = float(units.spread) if critic == "gaussian" else 1.0
     on_x, on_y, on_new_x, on_new_y = (unit * np.asarray(scores(found, units(a)), float) for a in (x, y, new_x, new_y))
     gaps = on_x.mean(axis=0) - on_y.mean(axis=0)
     best = np.argmax(gaps)
-    return CriticDistance(*difference(on_new_x[:, best], on_new_y[:, best]), float(gaps[best]))
+    return CriticDistance(*difference(on_new_x[:, best], on_new_y[:, best]), float(gaps[best]), run.status, doubts)
+
+
+def _compared(
+    x: np.ndarray, y: np.ndarray, name: str, table: Any, standardize: bool, *, has_units: bool = True
+) -> tuple[np.ndarray, np.ndarray, tuple[str, ...]]:
+    """Both samples as they are compared, and the warnings on their columns. `table` is y as the user gave it."""
+    check_flag("standardize", standardize)
+    doubts = warned(*outlier_warnings("the samples", np.concatenate([x, y]), table))
+    if standardize:
+        scales = column_scales(y)
+        return scales.standardize(x).astype(x.dtype), scales.standardize(y).astype(y.dtype), doubts
+    return x, y, (*doubts, *(warn_if_unscaled(name, table) if has_units else ()))
 
 
 def _gaps(on_x: Float[Array, "n starts"], on_y: Float[Array, "m starts"]) -> Float[Array, ""]:
@@ -145,12 +181,27 @@ def _statistics(function: Callable[[Any], Any], rows: np.ndarray) -> np.ndarray:
 
 
 @dataclasses.dataclass(frozen=True)
-class SmoothedCriticDistance:
-    """The smoothed distance `value`, the `noise` β at which it is reached, and W_F for each β in `distances`."""
+class SmoothedCriticDistance(Result):
+    """The smoothed distance `value`, the `noise` β at which it is reached, and W_F for each β in `distances`.
+
+    `x` is the value too; `status` and `quality` are those of the distance at that noise.
+    """
 
     value: float
     noise: float
     distances: dict[float, CriticDistance]
+    warnings: tuple[str, ...] = ()
+
+    x = property(lambda self: self.value)
+    status = property(lambda self: self.distances[self.noise].status)
+    quality = property(lambda self: self.distances[self.noise].quality)
+
+    @property
+    def success(self) -> bool:
+        return not self.warnings and all(found.success for found in self.distances.values())
+
+    def __str__(self) -> str:
+        return self.summary(f"smoothed distance {self.value:.3g}, at the noise {self.noise:g}")
 
 
 def smoothed_critic_distance(
@@ -159,6 +210,7 @@ def smoothed_critic_distance(
     critic: str | Callable[[Any], Any] = "mixture",
     *,
     noises: Sequence[float] = (0.003, 0.03, 0.1, 0.3),
+    standardize: bool = False,
     key: Array | int = 0,
     **settings: Any,
 ) -> SmoothedCriticDistance:
@@ -172,6 +224,7 @@ def smoothed_critic_distance(
     **Raises:** as `critic_distance` does.
     """
     x, y = two_samples(8, generated=generated, real=real)
+    x, y, doubts = _compared(x, y, "real", real, standardize)
     expected = "a sequence of numbers above 0 and at most 1/e"
     if not all(0 < noise <= 1 / math.e for noise in as_floats("noises", noises, expected, ndim=1)):
         raise InputError("noises", noises, expected)
@@ -182,7 +235,7 @@ def smoothed_critic_distance(
     settings["key"] = int(rng.integers(2**31))
     found = {b: critic_distance(units(x) + b * u, units(y) + b * v, critic, **settings) for b in map(float, noises)}
     value, noise = min((math.sqrt(max(far.value, 0) - b * math.log(b)), b) for b, far in found.items())
-    return SmoothedCriticDistance(value, noise, found)
+    return SmoothedCriticDistance(value, noise, found, doubts)
 
 
 class _Populations(Game):
@@ -226,12 +279,14 @@ def gaussian_critic_distance(means: Any, covariances: Any, radius: float, *, key
     return unit * float(np.max(np.abs(eqx.filter_jit(_Populations.gaps)(game, found))))
 
 
-def empirical_wasserstein(x: Any, y: Any) -> float:
+def empirical_wasserstein(x: Any, y: Any, *, standardize: bool = False) -> float:
     """W₁ of two samples of one shape (n, ...), by an assignment. In many dimensions it is far above that of their laws.
+
+    With `standardize`, columns count in units of their spread in `y`; without, a warning names those that hardly count.
 
     **Raises:** `InputError` for samples of different shapes, and for more than the memory holds n² distances of.
     """
-    x, y = two_samples(1, wide=True, x=x, y=y)
+    x, y, _ = _compared(*two_samples(1, wide=True, x=x, y=y), "y", y, standardize)
     if len(x) != len(y):
         raise InputError("y", trees.describe(y), f"as many samples as x has, {len(x)}")
     check_allocation("x", f"{len(x)} samples", 16 * len(x) ** 2, "take fewer")

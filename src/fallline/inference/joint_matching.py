@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import math
 from typing import Any
 
@@ -14,12 +15,15 @@ from jaxtyping import Array, Float
 from scipy.spatial.distance import pdist, squareform
 
 from ..core.errors import FalllineError
+from ..core.result import Quality, Result
 from ..core.status import Status
 from ..parts.generators import generator
 from .critic import Game, Units, as_rows, batches, check_size, scores
 from .density_ratio import adversarial_loss
 
 __all__ = ["AdversarialModel", "Gaussian", "Implicit", "JointMatching"]
+
+_UNLIKE = 0.9  # the share told apart from which a training has failed
 
 
 class Implicit(eqx.Module):
@@ -114,12 +118,13 @@ class JointMatching(Game):
 
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
-class AdversarialModel:
+class AdversarialModel(Result):
     """A trained generator, with its encoder if it has one. Check `told_apart` and `reconstruction_error`.
 
     **Fields:** `decoder` and `encoder`, modules of one row and its noise, for data in `units`; `latent`, the size of a
     code; `examples`, up to 1,000 of the training samples; `status` and `history` of the run, whose `value` is the
-    critics' loss. A game has no test of convergence, so a complete run ends at its step limit.
+    critics' loss. A game has no test of convergence, so a complete run ends at its step limit: `success` rests on
+    `told_apart`, which must be below 0.9, and on `doubts` about the data. `x` is the decoder.
     """
 
     decoder: Any
@@ -129,6 +134,27 @@ class AdversarialModel:
     examples: np.ndarray
     status: Status
     history: dict[str, Any]
+    doubts: tuple[str, ...] = ()
+
+    x = property(lambda self: self.decoder)
+
+    @property
+    def success(self) -> bool:
+        return not self.warnings
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """The reasons to doubt the generator."""
+        unlike = f"{self.told_apart:.0%} of the samples are told from the data: raise `steps`, `latent` or `width`"
+        return self.doubts + (unlike,) * (self.told_apart >= _UNLIKE)
+
+    @property
+    def quality(self) -> Quality:
+        """`told_apart` beside that of samples which are nothing like the data."""
+        return Quality("share told apart", self.told_apart, 1.0, "unrelated samples")
+
+    def __str__(self) -> str:
+        return self.summary(repr(self)[1:-1])
 
     def sample(self, count: int, key: Array | int = 0) -> np.ndarray:
         """New samples, of shape (count, ...) like the data."""
@@ -153,7 +179,7 @@ class AdversarialModel:
         x, again = (self.units(a.reshape(len(a), -1)) for a in (self.examples, self.decode(self.encode(self.examples))))
         return float(np.mean((again - x) ** 2) / np.mean(x**2))
 
-    @property
+    @functools.cached_property
     def told_apart(self) -> float:
         """How often the nearest neighbor, among `examples` and as many samples, is of one's own kind: 0.5 is ideal."""
         n = len(self.examples)

@@ -52,10 +52,11 @@ from ..core.calls import Calls
 from ..core.errors import InputError, RunError, check_choice, check_count, check_positive, guard, is_traced, warn
 from ..core.optimizer import optimizer
 from ..core.problem import Problem
+from ..core.result import Quality, Result
 from ..core.setup import check_key
 from ..core.solution import Solution
 from ..core.solver import Solver, State
-from ..core.status import Ending
+from ..core.status import OWN_TEST, Ending, Status
 from .expected_loss import ExpectedLoss, Traced, check_options, descend, last_quarter
 from .local_posterior import Gaussian, Langevin, Loss, Quadratic, langevin, laplace
 from .tasks import as_stack, as_stream, as_task, count_rows
@@ -64,7 +65,7 @@ __all__ = ["LearntPrior", "TaskPosterior", "niw_meta"]
 
 _MOST_DENSE = 2000  # parameters, where each task has a matrix
 _FEW = 30  # parameters, up to which the curvature is exact by default
-_TOLERANCE = 1e-4
+_TOLERANCE, _AT_REST = 1e-4, 1e-2  # changes of the prior in a step of EM: converged, and usable
 
 # ---- learning the prior ----------------------------------------------------------------------------
 
@@ -208,7 +209,7 @@ def _falling_adam(steps: Any) -> optax.GradientTransformation:
 
 
 @dataclasses.dataclass(frozen=True, repr=False)
-class _Belief:
+class _Belief(Result):
     """A Gaussian over the user's parameters."""
 
     gaussian: Gaussian
@@ -224,6 +225,36 @@ class _Belief:
     def spread(self) -> PyTree:
         """The standard deviation of each parameter, in the form of `x0`."""
         return self._shaped(jnp.sqrt(self.gaussian.variance))
+
+    @property
+    def status(self) -> Status:
+        """How the training ended."""
+        return Status(Ending.CONVERGED, 0, OWN_TEST, solver="Newton") if self.run is None else self.run.status
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """Signs that the training has not come to rest."""
+        if self.run is None or is_traced(self.run.status) or np.ndim(self.status.code) or self.status.converged:
+            return ()
+        if self.status.ending is Ending.DIVERGED:
+            return (self.status.advice,)
+        if "change" in self.run.measures and not self.run.measures["change"] < _AT_REST:
+            return (f"EM still changes the prior by {float(self.run.measures['change']):.2g} of its spread in a step",)
+        return tuple(last_quarter(self.run)[1:])
+
+    @property
+    def success(self) -> Any:
+        return (self.status.code != Ending.DIVERGED) & (not self.warnings)
+
+    @property
+    def quality(self) -> Quality | None:
+        """The objective of a task beside that at the start; None without a training."""
+        if self.run is None or is_traced(self.run.value) or np.ndim(self.run.value) or "value" not in self.run.history:
+            return None
+        return Quality("objective of a task", float(self.run.value), float(self.run.history["value"][0]), "the start")
+
+    def __str__(self) -> str:
+        return self.summary(repr(self))
 
     def predict(self, fn: Callable[[PyTree], Array], samples: int = 1000, key: Any = 0) -> tuple[Array, Array]:
         """Mean and standard deviation of the array `fn(x)` over so many draws of the parameters.
