@@ -62,7 +62,8 @@ def test_tables_may_have_truth_values_and_must_have_the_same_columns():
         train(np.dot, np.ones(2), [table], held_out=[table.iloc[:, ::-1]])
 
 
-@pytest.mark.parametrize("rows", [np.ma.masked_equal([1.0, -999.0], -999), np.array([1, 2**33 + 5])])
-def test_data_that_would_silently_become_other_numbers_are_refused(rows, x32):
-    with pytest.raises(InputError, match=r"clients\[0\]: .*(masked|8589934597)"):
-        Clients(np.dot, [rows])
+def test_data_do_not_silently_become_other_numbers(x32):
+    with pytest.raises(InputError, match=r"clients\[0\]: .*masked"):
+        Clients(np.dot, [np.ma.masked_equal([1.0, -999.0], -999)])
+    with pytest.warns(UserWarning, match="converted to 32 bits"):
+        np.testing.assert_allclose(Clients(np.dot, [np.array([1, 2**33 + 5])]).rows, [1, 2**33 + 5], rtol=1e-7)

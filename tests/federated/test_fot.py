@@ -47,3 +47,18 @@ def test_the_basis_has_the_strongest_directions_of_all_clients(threshold, rank):
     ]
     (basis,) = train(product, np.ones(60), clients, fot(threshold=threshold), rounds=1, held_out=0).state.server.bases
     assert_allclose(np.sum(np.square(basis), axis=1), np.arange(60) < rank, atol=0.05)
+
+
+def squares(x, batch):
+    return ((batch[0] @ x["w"] + x["b"])[:, 0] - batch[1]) ** 2 / 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("step_size", "unit"), [(None, 1), (None, 1e3), (0.1, 1)])
+def test_a_task_is_remembered_although_the_mean_of_its_inputs_has_nearly_all_their_energy(step_size, unit, x64):
+    draw, units = np.random.default_rng(4), np.array([1, unit, 1])
+    old, new = (1.5 + draw.normal(0, spreads, (200, 3)) for spreads in ([0.4, 0, 0], [0.4, 0.4, 0]))
+    first = train(squares, {"w": np.zeros((3, 1)), "b": np.zeros(1)}, [(units * old, old[:, 0])], fot(step_size))
+    second = train(squares, first.x, [(units * new, new[:, 1])], fot(step_size, after=first))
+    assert 2 * squares(second.x, (units * old, old[:, 0])).mean() < 0.02 * old[:, 0].var()
+    assert 2 * second.mean_loss < 0.02 * new[:, 1].var() and second.success

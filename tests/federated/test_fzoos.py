@@ -4,6 +4,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+import pytest
 from numpy.testing import assert_allclose
 
 from fallline.federated import fed_zo, fzoos, train
@@ -56,3 +57,20 @@ def test_fed_zo_with_all_directions_is_fed_avg(regressions):
     fit = regressions.train(fed_zo(0.1, radius=1e-7, optimizer=optax.sgd), 3)
     assert_allclose(fit.x, regressions.averaged(lambda i, y, x, k: regressions.gradient(i, y), 3, 10), atol=1e-5)
     assert fit.calls.local_value == 3 * 3 * 10 * 4
+
+
+@pytest.mark.slow
+def test_no_client_is_queried_to_fill_up_a_group(x64):
+    asked = []
+
+    def experiment(x, rows):
+        if len(rows) == 1:  # the records take the rows of all clients at once
+            asked.append(int(rows[0]))
+        return (np.asarray(rows) - np.asarray(x)[0]) ** 2
+
+    def loss(x, rows):
+        return jax.pure_callback(experiment, jax.ShapeDtypeStruct(rows.shape, float), x, rows, vmap_method="sequential")
+
+    method = fzoos(local_steps=2, active=1, nearest=5, features=10)
+    fit = train(loss, np.zeros(1), list(np.arange(11.0)[:, None]), method, rounds=2, held_out=0)
+    assert np.bincount(asked).tolist() == [int(fit.calls.local_value) // 11] * 11

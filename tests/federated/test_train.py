@@ -82,3 +82,23 @@ def test_a_callback_gets_the_whole_model(monkeypatch):
     model, seen = eqx.nn.MLP("scalar", "scalar", 2, 1, key=jax.random.key(0)), []
     train(lambda m, rows: jax.vmap(m)(rows) ** 2, model, CLIENTS[:1], callback=lambda now: seen.append(now.point()))
     assert seen[0].activation is model.activation
+
+
+def test_success_rests_on_the_final_model(regressions):
+    perfect, early = (regressions.train(fed_avg(0.3, local_steps=1), rounds) for rounds in (400, 1))
+    assert perfect.success and perfect.status.ending is Ending.STEP_LIMIT and not perfect.warnings
+    assert "success: True" in str(perfect) and "a constant prediction" in str(perfect)
+    far = train(root, 100.0, CLIENTS, fed_avg(0.01, local_steps=1), rounds=3, batch_size=None, held_out=0)
+    assert far.quality.beats_baseline and not far.success and "no minimum" in far.warnings[0]
+    assert not means(CLIENTS, 3.0).success and early.quality.value > perfect.quality.value
+
+
+def test_a_step_size_that_is_given_is_used_in_the_models_own_variables(regressions):
+    clients = [(rows * [100, 1, 1], targets) for rows, targets in regressions.clients]
+    gradient = sum(rows.T @ (rows @ regressions.start - targets) for rows, targets in clients) / 21
+    with pytest.warns(UserWarning, match="the units of column 1, column 2 are far smaller"):
+        given = regressions.train(fed_avg(1e-5, local_steps=1), 1, clients=clients)
+    assert_allclose(given.x, regressions.start - 1e-5 * gradient)
+    measured = regressions.train(fed_avg(local_steps=1), 400, clients=clients)
+    assert_allclose(measured.x * np.array([100, 1, 1]), regressions.optimum, rtol=1e-4)
+    assert_allclose(measured.state.x, measured.x)

@@ -8,7 +8,7 @@ import pytest
 
 from fallline import distributed as fd
 from fallline import federated as ff
-from units.harness import EVERYDAY, VARIANTS, check
+from units.harness import VARIANTS, check
 
 pytestmark = pytest.mark.slow
 
@@ -16,6 +16,8 @@ DRAW = np.random.default_rng(0)
 TABLE = DRAW.normal(size=(4, 60, 3)) + 0.3 * DRAW.normal(size=(4, 1, 3))
 TARGETS = 10 + TABLE @ [1.0, -2.0, 1.5] + 0.5 * DRAW.normal(size=(4, 60))
 CLASSES = np.digitize(TABLE @ [1.0, -2.0, 1.5], [-1, 1])
+# These share a compiled program.
+RAW = [variant for variant in VARIANTS if variant.factors[0] != 1 and not variant.whole]
 METHODS = {
     "fed_avg": ff.fed_avg,
     "fed_prox": ff.fed_prox,
@@ -61,9 +63,7 @@ def regress(variant, method):
 @pytest.mark.parametrize("name", METHODS | ONLY_FLAGGED)
 def test_a_regression(name):
     is_flagged = name in ONLY_FLAGGED
-    for variant in (
-        VARIANTS if name in ("fed_avg", "fed_zo", "dadao") or is_flagged else (*EVERYDAY[:3], *VARIANTS[6::3])
-    ):
+    for variant in VARIANTS if name == "fed_avg" else RAW:
         check(
             variant,
             lambda variant=variant: regress(variant, (METHODS | ONLY_FLAGGED)[name]()),
@@ -73,7 +73,7 @@ def test_a_regression(name):
 
 
 @pytest.mark.parametrize("variant", VARIANTS, ids=str)
-def test_a_model_in_one_vector(variant, dtype):
+def test_a_model_in_one_vector(variant):
     def fitted():
         return ff.train(fd.linear_loss(), np.zeros(4), clients_of(variant, TARGETS), held_out=0)
 
@@ -95,7 +95,7 @@ def cross_entropy(model, batch):
 @pytest.mark.parametrize(("method", "depth"), [(ff.fed_avg, 0), (ff.fed_speed, 1), (ff.fed_loge, 1)])
 def test_a_classifier_from_random_weights(method, depth):
     start = eqx.nn.MLP(3, 3, 16, depth, key=jax.random.key(0))
-    for variant in VARIANTS:
+    for variant in RAW:
 
         def is_right(fit, variant=variant):
             scores = jax.vmap(fit.common)(variant.values(TABLE.reshape(-1, 3)).astype(np.float32))

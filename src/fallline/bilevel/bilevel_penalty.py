@@ -33,7 +33,8 @@ samples in the double loop and O(ε⁻⁵) in the single one. Without the error 
 
 Departures: in the single loop all gradients are taken at one point, before y and z move, so that one sample serves all.
 γ is 1/(2 (L_g + σ L_f) + 1/ρ) by default, with the curvatures measured at the start by 40 products, which count as
-gradients of their level.
+gradients of their level. Without γ and Y, a badly conditioned y of up to 64 numbers steps in the metric of σ f + g
+(`bilevel.metric`).
 
 Use it where g has many minimizers, where second derivatives are out of reach, or where Y has bounds. The answer is off
 by about σ: halve `sigma` and compare. `step_size` must fall with σ where `lower_steps` are few. In 32 bits the
@@ -45,6 +46,7 @@ from __future__ import annotations
 import math
 from typing import Any, ClassVar
 
+import equinox as eqx
 import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, Int, PyTree
@@ -55,12 +57,14 @@ from ..core.errors import InputError, check_count, check_positive, is_traced
 from ..core.problem import Problem
 from ..core.solver import Solver, State
 from ..core.stopping import StoppingRule
+from .metric import REFRESH, STAGES, Metric, measured, preconditioned, refreshed, steepness_in
 from .problem import POWERS, along, curvature, descend
 from .recursive_momentum import storm
 
 __all__ = ["bilevel_penalty", "bilevel_penalty_single_loop"]
 
 _ROUNDING = 4  # machine epsilons, relative to ‖y‖ and ‖z‖ times the curvature
+_LOOSEST = 1000  # tolerances, beyond which rounding excuses nothing: one steep coordinate would excuse all others
 
 
 class PenaltyState(State):
@@ -70,6 +74,7 @@ class PenaltyState(State):
     curvatures: tuple[Array, Array] | None
     count: Int[Array, ""]
     hypergradient_norm: Float[Array, ""]  # of the estimated ∇ψ_σ; with a set X, of (x − x⁺)/α
+    metric: Metric | None = eqx.field(default=None, kw_only=True)
 
 
 class _Penalty(Solver):
@@ -86,7 +91,7 @@ class _Penalty(Solver):
     def stopping(self) -> StoppingRule | None:
         return None  # `done` tests the gradient of ψ_σ
 
-    def begin(self, problem: Any, x: PyTree) -> dict[str, Any]:
+    def begin(self, problem: Any, x: PyTree, pull: Any = 0.0) -> dict[str, Any]:
         """The fields of a state that both loops have."""
         outer, y = x
         calls, curvatures = Calls(upper_gradient=0, lower_gradient=0), None
@@ -96,7 +101,12 @@ class _Penalty(Solver):
                 curvature(lambda y: problem.lower_gradient(outer, y, problem.lower_data)[1], y)[0],
             )
             calls = Calls(upper_gradient=POWERS, lower_gradient=POWERS)
+        metric = None
+        if self.lower_step_size is None and problem.y_set is None:
+            metric = measured(_penalized(problem, outer, self.sigma, pull), y)
+            calls += _of_both(0 if metric is None else STAGES * len(metric.root))
         return {
+            "metric": metric,
             "x": x,
             "calls": strong(calls),
             "z": trees.copy_tree(y),
@@ -110,12 +120,28 @@ class _Penalty(Solver):
         """σ_k."""
         return self.sigma * (state.count + 1.0) ** -self.decay
 
-    def rate(self, state: Any, sigma: Any, pull: Any = 0.0) -> Any:
-        """γ."""
+    def rate(self, problem: Any, state: Any, sigma: Any, pull: Any = 0.0) -> tuple[Any, Metric | None, Calls]:
+        """γ, the metric in which it is taken, and the calls for that."""
         if state.curvatures is None:
-            return self.lower_step_size
-        upper, lower = state.curvatures
-        return 1 / (2 * (lower + sigma * upper) + pull)
+            return self.lower_step_size, None, Calls()
+        (upper, lower), (x, y), is_due = state.curvatures, state.x, state.count % REFRESH == REFRESH - 1
+        metric, products = refreshed(state.metric, _penalized(problem, x, sigma, pull), y, is_due)
+        steepness = steepness_in(metric, problem.batch_size, lower + sigma * upper + pull / 2)
+        return 1 / (2 * steepness), metric, _of_both(products)
+
+
+def _penalized(problem: Any, x: PyTree, sigma: Any, pull: Any) -> Any:
+    """The gradient in y of σ f + g + `pull` ‖y‖²/2, with all data."""
+
+    def gradient(y: PyTree) -> PyTree:
+        f, g = problem.upper_gradient(x, y, problem.upper_data)[1], problem.lower_gradient(x, y, problem.lower_data)[1]
+        return jax.tree.map(lambda f, g, y: sigma * f + g + pull * y, f, g, y)
+
+    return gradient
+
+
+def _of_both(count: Any) -> Calls:
+    return Calls(upper_gradient=count, lower_gradient=count)
 
 
 class DoubleLoop(_Penalty):
@@ -130,12 +156,12 @@ class DoubleLoop(_Penalty):
         return "bilevel_penalty"
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> PenaltyState:
-        return PenaltyState(**self.begin(problem, x))
+        return PenaltyState(**self.begin(problem, x, 1 / self.proximity))
 
     def step(self, problem: Any, state: PenaltyState, *, key: Array | None) -> PenaltyState:
         (x, y), z = state.x, state.z
         sigma, pull = self.penalty(state), 1 / self.proximity
-        rate = self.rate(state, sigma, pull)
+        rate, metric, calls = self.rate(problem, state, sigma, pull)
 
         def follow(t: Any, pair: tuple[PyTree, PyTree]) -> tuple[PyTree, PyTree]:
             w, u = pair
@@ -146,9 +172,10 @@ class DoubleLoop(_Penalty):
                 problem.lower_gradient(x, u, lower)[1],
             )
             slope = jax.tree.map(lambda f, g, w, y: sigma * f + g + pull * (w - y), f, g, w, y)
+            of_u = jax.tree.map(lambda g, u, z: g + pull * (u - z), at_u, u, z)
             return (
-                descend(w, slope, rate, problem.y_set),
-                descend(u, jax.tree.map(lambda g, u, z: g + pull * (u - z), at_u, u, z), rate, problem.y_set),
+                descend(w, preconditioned(metric, slope), rate, problem.y_set),
+                descend(u, preconditioned(metric, of_u), rate, problem.y_set),
             )
 
         w, u = jax.lax.fori_loop(0, self.lower_steps, follow, (y, z))
@@ -163,17 +190,19 @@ class DoubleLoop(_Penalty):
         rounding = 0.0
         if state.curvatures is not None:  # of a gradient of g
             rounding = _ROUNDING * jnp.finfo(trees.real_dtype(x)).eps * state.curvatures[1] * trees.norm((w, u))
+            rounding = jnp.minimum(rounding, _LOOSEST * self.tolerance * sigma)
         still = (size <= jnp.maximum(self.tolerance, rounding / sigma)) & (
             rest <= jnp.maximum(self.tolerance, rounding)
         )
         steps = self.lower_steps
         return PenaltyState(
             (moved, along(y, w, self.averaging)),
-            state.calls + Calls(upper_gradient=steps + 1, lower_gradient=2 * steps + 2),
+            state.calls + calls + Calls(upper_gradient=steps + 1, lower_gradient=2 * steps + 2),
             along(z, u, self.averaging),
             state.curvatures,
             state.count + 1,
             size,
+            metric=metric,
             done=still & (self.decay == 0) & (not problem.random),
         )
 
@@ -206,19 +235,20 @@ class SingleLoop(_Penalty):
         new, old = _slopes(problem, (x, y, z), *samples), _slopes(problem, state.before, *samples)
         estimates = storm(state.estimates, new, old, self.weight)
         f_x, g_x, f_y, g_y, g_z = estimates
-        rate = self.rate(state, sigma)
-        w = descend(y, jax.tree.map(lambda f, g: sigma * f + g, f_y, g_y), rate, problem.y_set)
-        u = descend(z, g_z, rate, problem.y_set)
+        rate, metric, calls = self.rate(problem, state, sigma)
+        w = descend(y, preconditioned(metric, jax.tree.map(lambda f, g: sigma * f + g, f_y, g_y)), rate, problem.y_set)
+        u = descend(z, preconditioned(metric, g_z), rate, problem.y_set)
         moved = descend(x, jax.tree.map(lambda f, g: f + g / sigma, f_x, g_x), self.step_size, problem.x_set)
         return MomentumState(
             (moved, along(y, w, self.averaging)),
-            state.calls + Calls(upper_gradient=2, lower_gradient=4),
+            state.calls + calls + Calls(upper_gradient=2, lower_gradient=4),
             along(z, u, self.averaging),
             state.curvatures,
             state.count + 1,
             trees.norm(jax.tree.map(jnp.subtract, x, moved)) / self.step_size,
             estimates,
             (x, y, z),
+            metric=metric,
             done=state.done,
         )
 
@@ -259,7 +289,7 @@ def bilevel_penalty(
     - `proximity`, `averaging`: ρ and β. A finite ρ below 1/L makes the steps of y and z a convex problem where g is not
       convex; the defaults ∞ and 1 are for lower levels without local minima.
     - `tolerance`: with constant σ and without minibatches the run ends where ‖∇ψ_σ‖ and the last moves of y and z,
-      divided by γ, are at most this, or at most what rounding makes of them.
+      divided by γ, are at most this, or at most what rounding makes of them, up to 1,000 times this.
 
     A step takes T + 1 gradients of f and 2 T + 2 of g. The state has `hypergradient_norm`, ‖∇ψ_σ‖, for records.
 

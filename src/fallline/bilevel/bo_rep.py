@@ -26,7 +26,8 @@ Guarantee: for a curvature of f of at most L₀ + L₁ ‖∇f‖ the mean of �
 probability, with η = Θ(ε³) and 1 − β = Θ(ε²) (the orders from memory).
 
 Departures: γ and ν are 1/(2 L) by default. L is the largest curvature of g, measured at the start by 20 products and
-followed by one in each step. The refinement has three epochs, and its details are from memory.
+followed by one in each step. Without γ, ν and R, a badly conditioned y of up to 64 numbers steps in the metric of g
+(`bilevel.metric`). The refinement has three epochs, and its details are from memory.
 
 Use it where plain steps diverge or need another step size for each start. Where f has a bounded curvature, a plain step
 (`normalized=False`) is as good. Steps of length η never settle: the end is within about η of a stationary point. Run
@@ -51,6 +52,7 @@ from ..core.errors import InputError, check_count, check_flag, check_fraction, c
 from ..core.problem import Problem
 from ..core.solver import Solver, State
 from ..core.stopping import StoppingRule
+from .metric import REFRESH, STAGES, Metric, measured, preconditioned, refreshed, steepness_in
 from .problem import POWERS, along, curvature, descend, followed
 
 __all__ = ["bo_rep"]
@@ -67,6 +69,7 @@ class BoRepState(State):
     steepest: PyTree  # the direction of it; None where both step sizes are given
     count: Int[Array, ""]
     hypergradient_norm: Float[Array, ""]  # of m, without its bias towards 0
+    metric: Metric | None = None
 
 
 class BoRep(Solver):
@@ -108,14 +111,18 @@ class BoRep(Solver):
             None,
         )
         if self.measures:
-            steepness, steepest = curvature(lambda y: problem.lower_gradient(outer, y, problem.lower_data)[1], y)
+            steepness, steepest = curvature(_slope(problem, outer), y)
             calls += Calls(lower_gradient=POWERS)
-        rate = _rate(self.lower_step_size, steepness)
+        metric = None
+        if self.lower_step_size is None and self.system_step_size is None:
+            metric = measured(_slope(problem, outer), y, jnp.isinf(self.radius))
+            calls += Calls(lower_gradient=0 if metric is None else STAGES * len(metric.root))
+        rate = _rate(self.lower_step_size, steepness_in(metric, problem.batch_size, steepness))
 
         def epoch(e: Any, y: PyTree) -> PyTree:
             begin, end = ((power - 1) * self.refinement // (2**_EPOCHS - 1) for power in (2**e, 2 ** (e + 1)))
             draw = None if key is None else jax.random.fold_in(key, e)
-            return _settle(problem, outer, y, end - begin, rate / 2**e, self.radius / 2 ** (e / 2), draw)
+            return _settle(problem, outer, y, end - begin, rate / 2**e, self.radius / 2 ** (e / 2), draw, metric)
 
         return BoRepState(
             (outer, jax.lax.fori_loop(0, _EPOCHS, epoch, y)),
@@ -126,6 +133,7 @@ class BoRep(Solver):
             steepest,
             jnp.int32(0),
             jnp.full((), jnp.inf, dtype),
+            metric,
         )
 
     def step(self, problem: Any, state: BoRepState, *, key: Array | None) -> BoRepState:
@@ -135,10 +143,13 @@ class BoRep(Solver):
         sample, steepness, steepest = problem.lower_sample(keys[1]), state.steepness, state.steepest
         if self.measures:
             steepest, steepness = followed(lambda v: problem.lower_product(x, y, v, sample)[1], steepest)
-        y = _settle(problem, x, y, steps, _rate(self.lower_step_size, steepness), self.radius, keys[0])
+        metric, products = refreshed(state.metric, _slope(problem, x), y, state.count % REFRESH == REFRESH - 1)
+        most = steepness_in(metric, problem.batch_size, steepness)
+        y = _settle(problem, x, y, steps, _rate(self.lower_step_size, most), self.radius, keys[0], metric)
         image = problem.lower_product(x, y, state.z, sample)[1]
         target = problem.upper_gradient(x, y, problem.upper_sample(keys[2]))[1]
-        z = descend(state.z, jax.tree.map(jnp.subtract, image, target), _rate(self.system_step_size, steepness))
+        residual = preconditioned(metric, jax.tree.map(jnp.subtract, image, target))
+        z = descend(state.z, residual, _rate(self.system_step_size, most))
         direct = problem.upper_gradient(x, y, problem.upper_sample(keys[3]))[0]
         through = problem.lower_product(x, y, z, problem.lower_sample(keys[4]))[0]
         share = 1 - self.momentum
@@ -147,14 +158,20 @@ class BoRep(Solver):
         length = self.step_size / jnp.where(size > 0, size, 1) if self.normalized else self.step_size
         return BoRepState(
             (descend(x, m, length, problem.x_set), y),
-            state.calls + Calls(upper_gradient=2, lower_gradient=steps, lower_product=2 + self.measures),
+            state.calls + Calls(upper_gradient=2, lower_gradient=steps + products, lower_product=2 + self.measures),
             z,
             m,
             steepness,
             steepest,
             state.count + 1,
             size / (1 - self.momentum ** (state.count + 1.0)),
+            metric,
         )
+
+
+def _slope(problem: Any, x: PyTree) -> Any:
+    """y ↦ ∇_y g(x, y), with all data."""
+    return lambda y: problem.lower_gradient(x, y, problem.lower_data)[1]
 
 
 def _rate(given: Any, steepness: Float[Array, ""]) -> Any:
@@ -162,12 +179,14 @@ def _rate(given: Any, steepness: Float[Array, ""]) -> Any:
     return 0.5 / steepness if given is None else given
 
 
-def _settle(problem: Any, x: PyTree, start: PyTree, steps: Any, rate: Any, radius: Any, key: Array | None) -> PyTree:
+def _settle(
+    problem: Any, x: PyTree, start: PyTree, steps: Any, rate: Any, radius: Any, key: Array | None, metric: Metric | None
+) -> PyTree:
     """So many steps down g(x, ·), each projected onto the ball around the start."""
 
     def step(t: Any, y: PyTree) -> PyTree:
         sample = problem.lower_sample(None if key is None else jax.random.fold_in(key, t))
-        y = descend(y, problem.lower_gradient(x, y, sample)[1], rate)
+        y = descend(y, preconditioned(metric, problem.lower_gradient(x, y, sample)[1]), rate)
         distance = trees.norm(jax.tree.map(jnp.subtract, y, start))
         return along(start, y, jnp.minimum(1, radius / distance))
 

@@ -29,7 +29,8 @@ Departures: γ is 1 − α by default. That of the paper, `msvr_gamma(m, I, α)`
 for the steps since the last visit; on a noisy quadratic problem with I = m/10 it diverged for α = 0.1 and was no better
 for α = 0.5. The estimates begin with a sample of every block. d_i is at most 2 m/I, or a rare visit would take too long
 a step. τ is I/(2 m L) by default, with the largest curvature L of the blocks measured at the start by 20 products for
-each; λ is L/1000.
+each; λ is L/1000. In version 2 without τ and V, a badly conditioned y_i of up to 64 numbers steps in the metric of g_i
+(`bilevel.metric`), with L = 1.
 
 Use it where there are too many lower problems to visit all in a step. On a small quadratic problem a plain method with
 one tuned average (SOBA) was as good, and better under strong noise. Version 1 inverts a matrix for each block and step:
@@ -51,6 +52,7 @@ from ..core.calls import Calls, strong
 from ..core.errors import InputError, check_count, check_flag, check_nonnegative, check_positive, is_traced
 from ..core.solver import Solver, State
 from ..core.stopping import StoppingRule
+from .metric import REFRESH, STAGES, Metric, measured, preconditioned, refreshed, steepness_in
 from .problem import POWERS, curvature, descend
 from .recursive_momentum import msvr, storm
 
@@ -72,6 +74,7 @@ class BlocksState(State):
     rate: Float[Array, ""]  # τ
     smallest: Float[Array, ""]  # λ
     hypergradient_norm: Float[Array, ""]  # ‖z‖
+    metrics: Metric | None = None  # of each block
 
 
 class Answer(NamedTuple):
@@ -122,12 +125,19 @@ class MultiBlockBilevel(Solver):
         if self.lower_step_size is None or (self.matrices and self.smallest_curvature is None):
 
             def steepest(y: PyTree, data: PyTree) -> Array:
-                return curvature(lambda y: problem.lower_gradient(outer, y, data)[1], y)[0]
+                return curvature(_slope(problem, outer, data), y)[0]
 
             calls, largest = (
                 calls + Calls(lower_gradient=POWERS * m),
                 jnp.max(jax.vmap(steepest)(y, problem.lower_data)),
             )
+        metrics = None
+        if self.lower_step_size is None and not self.matrices:
+            is_wanted = jnp.isinf(self.radius)
+            metrics = jax.vmap(lambda y, data: measured(_slope(problem, outer, data), y, is_wanted))(
+                y, problem.lower_data
+            )
+            calls += Calls(lower_gradient=0 if metrics is None else STAGES * trees.flat_size(y))
         rate = self.drawn(problem) / (2 * m * largest) if self.lower_step_size is None else self.lower_step_size
         smallest = jnp.asarray(largest / 1000 if self.smallest_curvature is None else self.smallest_curvature, dtype)
         samples, v = problem.samples(jnp.arange(m), key), None if self.matrices else jax.tree.map(jnp.zeros_like, y)
@@ -148,6 +158,7 @@ class MultiBlockBilevel(Solver):
             jnp.asarray(rate, dtype),
             smallest,
             trees.norm(z),
+            metrics,
         )
 
     def step(self, problem: Any, state: BlocksState, *, key: Array | None) -> BlocksState:
@@ -174,16 +185,23 @@ class MultiBlockBilevel(Solver):
         after = _mean(self._slopes(problem, (*here[:2], system), now, samples))
         before = _mean(self._slopes(problem, (*there[:2], last), then, samples))
         z = storm(state.z, after, before, self.upper_weight)
-        every, v = put(state.s, s), state.v
+        every, v, metrics, products = put(state.s, s), state.v, state.metrics, 0
         if self.matrices:
             moved = descend(y, every, state.rate)
         else:
-            delays = jnp.minimum(count - state.visited[chosen], 2 * m / drawn) * state.rate
-            moved = put(y, jax.vmap(descend)(here[1], s, delays))
-            v = put(v, jax.vmap(self._inside)(jax.vmap(descend)(here[2], system, delays)))
+            metrics, products = _refreshed(problem, state, count % (REFRESH * m // drawn) == 0)
+
+            def visit(metric: Metric | None, delay: Array, point: PyTree, slopes: PyTree) -> PyTree:
+                steepness = steepness_in(metric, problem.batch_size, drawn / (2 * m * state.rate))
+                rate = delay * (state.rate if metric is None else drawn / (2 * m * steepness))
+                y, v = (descend(a, preconditioned(metric, g), rate) for a, g in zip(point, slopes, strict=True))
+                return y, self._inside(v)
+
+            delays = jnp.minimum(count - state.visited[chosen], 2 * m / drawn)
+            moved, v = put((y, v), jax.vmap(visit)(own(metrics), delays, here[1:], (s, system)))
         return BlocksState(
             (descend(x, z, self.step_size, problem.x_set), moved),
-            state.calls + self._calls(state.x, m, 2 * drawn),
+            state.calls + self._calls(state.x, m, 2 * drawn) + Calls(lower_gradient=products),
             every,
             put(state.system, system),
             v,
@@ -194,6 +212,7 @@ class MultiBlockBilevel(Solver):
             state.rate,
             state.smallest,
             trees.norm(z),
+            metrics,
         )
 
     def _ask(self, problem: Any, point: tuple[PyTree, PyTree, PyTree], samples: tuple[PyTree, PyTree]) -> Answer:
@@ -229,6 +248,26 @@ class MultiBlockBilevel(Solver):
     def _calls(self, x: PyTree, m: int, asked: int) -> Calls:
         products = 1 + trees.flat_size(x[1]) // m if self.matrices else 1
         return Calls(upper_gradient=asked, lower_gradient=asked, lower_product=asked * products)
+
+
+def _slope(problem: Any, x: PyTree, data: PyTree) -> Any:
+    """y ↦ ∇_y g(x, y) of a block."""
+    return lambda y: problem.lower_gradient(x, y, data)[1]
+
+
+def _refreshed(problem: Any, state: BlocksState, is_due: Array) -> tuple[Metric | None, Any]:
+    """The metrics of all blocks, and the products for them."""
+    if state.metrics is None:
+        return None, 0
+
+    def again() -> Any:
+        def one(metric: Metric, y: PyTree, data: PyTree) -> Metric | None:
+            return refreshed(metric, _slope(problem, state.x[0], data), y, True)[0]
+
+        return jax.vmap(one)(state.metrics, state.x[1], problem.lower_data)
+
+    is_due &= state.metrics.is_used.any()
+    return jax.lax.cond(is_due, again, lambda: state.metrics), is_due * trees.flat_size(state.x[1])
 
 
 def _mean(rows: PyTree) -> PyTree:

@@ -37,8 +37,9 @@ import numpy as np
 from jaxtyping import Bool, Float, Int
 
 from ..core import trees
-from ..core.errors import InputError
-from ..core.inputs import as_floats, check_finite
+from ..core.errors import InputError, check_flag
+from ..core.inputs import as_float64, check_finite
+from ..parts.balancing import balance
 
 if TYPE_CHECKING:
     from .estimators import SimpleBinaryClassifier
@@ -100,6 +101,7 @@ def simple_binary_classification(
     offsets: bool = False,
     class_weight: Any = None,
     stages: int = 1,
+    standardize: bool | None = None,
     random_state: Any = 0,
 ) -> SimpleBinaryClassifier:
     """Learn to classify points from the signs of random projections alone (Needell, Saab and Woolf 2018).
@@ -110,13 +112,17 @@ def simple_binary_classification(
     - `offsets`: whether hyperplanes go through random points; by default all go through the mean of the data.
     - `class_weight`: "balanced" counts relative to the sizes of the classes; or a dictionary of weights.
     - `stages`: with more than one, the scores of each stage are the data of the next.
+    - `standardize`: whether each column counts in units of its own spread; by default if their units seem to differ.
+      Outliers do not move the center.
     - `random_state`: a seed, or a `RandomState` of NumPy.
 
     **Returns:** a fitted `SimpleBinaryClassifier`, an estimator of scikit-learn: `predict`, `transform`, `score`.
 
     **Raises:** `InputError` for data and numbers that cannot be used.
     """
-    rows = len(as_floats("X", X, "a real array of shape (n, d)", ndim=2))
+    rows = len(points := as_float64("X", X, "a real array of shape (n, d)", ndim=2))
+    if standardize is not None:
+        check_flag("standardize", standardize)
     try:
         labels = np.asarray(y)
     except ValueError:  # of different lengths
@@ -124,9 +130,16 @@ def simple_binary_classification(
     if labels.shape != (rows,):
         raise InputError("y", trees.describe(y), f"an array of shape ({rows},), a label for each row of X")
     check_finite("y", labels)
-    from .estimators import SimpleBinaryClassifier  # here, because scikit-learn takes a second to import
+    from sklearn.utils.validation import validate_data  # here, because scikit-learn takes a second to import
+
+    from .estimators import SimpleBinaryClassifier
 
     model = SimpleBinaryClassifier(
         measurements, levels, offsets=offsets, class_weight=class_weight, stages=stages, random_state=random_state
     )
-    return model.fit(X, labels)
+    compared = balance(points, standardize)
+    model.fit(compared(points), labels)
+    validate_data(model, X)  # it learns the names of the columns
+    center, directions, thresholds = model.projections_[0]
+    model.projections_[0] = compared.center + center / compared.stretch, directions * compared.stretch, thresholds
+    return model

@@ -128,8 +128,8 @@ def transductive_few_shot(
       that of `X`.
     - `directions`: whether features are compared by their directions from the center.
     - `corrected`: whether the unlabeled points are moved to have the mean of the labeled ones.
-    - `standardize`: whether each column counts in units of its own spread; by default if their units seem to differ.
-      Outliers are pulled in either way.
+    - `standardize`: whether each column counts in units of its own spread; by default if their units seem to differ
+      and no `center` is given.
     - `steps`: the most steps.
 
     It can be used under `jit` and `vmap`, there with `classes`. A traced `X` or `center` is taken as it is.
@@ -152,7 +152,9 @@ def transductive_few_shot(
         raise InputError("center", trees.describe(center), f"a real array of shape ({d},)")
     if standardize is not None:
         check_flag("standardize", standardize)
-    if not is_traced((X, center)):  # in 64 bits, before a large center has cost any digits
+    if not is_traced((X, center)) and (
+        center is None or standardize
+    ):  # in 64 bits, before a large center has cost any digits
         wide = np.asarray(points, float) if points.itemsize < 4 else as_float64("X", X, expected)
         compared = balance(wide, standardize)
         compared = compared if center is None else dataclasses.replace(compared, center=np.asarray(center, float))

@@ -145,6 +145,11 @@ class Request(NamedTuple):
     sketch: Callable[[PyTree, PyTree], PyTree] | None
     key: Array
 
+    @property
+    def may_repeat(self) -> bool:
+        """Whether a simulation may fill up a group with a copy of a client: not where values are experiments."""
+        return getattr(getattr(self.task, "__self__", None), "differentiates", True)
+
     def reply(self, client: Client, memory: PyTree) -> tuple[Reply, Bool[Array, ""]]:
         """What a client replies, and whether that is finite."""
         reply = self.task(client, memory, self.message, jax.random.fold_in(self.key, client.number))
@@ -212,6 +217,8 @@ class Network:
         dtype, weights, table = trees.real_dtype(self.state.x), jnp.asarray(self.problem.weights), self.state.clients
         numbers = trees.flat_size(self.state.x) + sum(a[0].size for a in jax.tree.leaves(table))
         turns = -(-len(chosen) // min(max(_AT_ONCE // numbers, 1), _MOST_AT_ONCE))
+        while not request.may_repeat and len(chosen) % turns:
+            turns += 1
         groups = jnp.pad(chosen, (0, -len(chosen) % turns), constant_values=self.count).reshape(turns, -1)
 
         @jax.jit  # traced once for both uses

@@ -54,8 +54,8 @@ class Clients(Sharded):
     - `batch_size`: the examples that a client draws for a gradient, uniformly with replacement; None for all of them.
     - `weights`: `"size"` for w_i in proportion to n_i, `"equal"`, or a number of at least 0 for each client.
 
-    **Raises:** `InputError` naming a client without examples, with other shapes or columns than the first one's, with
-    masked entries, or with whole numbers that are too large for the precision of the run.
+    **Raises:** `InputError` naming a client without examples, with other shapes or columns than the first one's, or
+    with masked entries. Whole numbers that do not fit in the run's integers, such as timestamps, become floating ones.
     """
 
     measures: ClassVar[tuple[str, ...]] = ("value",)
@@ -237,9 +237,7 @@ def _array(argument: str, given: Any) -> np.ndarray:
     if np.ma.isMaskedArray(given) and np.ma.is_masked(given):
         raise InputError(argument, f"{trees.describe(given)} with masked entries", "none: fill them or drop their rows")
     narrow = jax.dtypes.canonicalize_dtype(array.dtype) if array.dtype.kind in "iu" else array.dtype
-    if narrow != array.dtype and len(lost := array[array != array.astype(narrow)]):
-        raise InputError(argument, f"the whole number {lost[0]}", "ones that fit in 32 bits, or floating numbers")
-    return array
+    return array.astype(float) if narrow != array.dtype and np.any(array != array.astype(narrow)) else array
 
 
 def _examples(argument: str, own: Any) -> PyTree:

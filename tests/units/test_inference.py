@@ -1,0 +1,105 @@
+"""Forecasts, intervals, distances and priors from data in their own units."""
+
+import numpy as np
+import pytest
+from scipy import stats
+from scipy.optimize import linear_sum_assignment
+from scipy.spatial.distance import cdist
+
+from fallline import inference as fi
+from units.harness import VARIANTS, check
+
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("variant", VARIANTS, ids=str)]
+
+DRAW = np.random.default_rng(0)
+REAL, OTHER = DRAW.normal(size=(2, 800, 3))
+MOVED = OTHER + np.array([0, 0, 1.0])  # in the column with the smallest unit
+SERIES = 0.05 * np.arange(96) + np.tile([1.0, 0, -1, 0], 24) + 0.3 * DRAW.normal(size=96)
+
+
+def test_forecast(variant):
+    def is_right(found):
+        low, high = variant.restore(np.ravel(found.interval())).reshape(2, -1)
+        expected = 0.05 * np.arange(96, 100) + [1, 0, -1, 0]
+        return np.all(np.abs((low + high) / 2 - expected) < 0.3) and np.all(high - low < 1.4)
+
+    check(variant, lambda: fi.forecast(variant.given(SERIES), 4, draws=1000), is_right)
+
+
+def test_confidence_distributions(variant):
+    y = variant.values(SERIES[:20])
+    expected = stats.t(19, y.mean(), y.std(ddof=1) * 1.05**0.5).interval(0.9)
+    check(
+        variant,
+        lambda: fi.confidence_distributions(variant.given(SERIES[:20]), "normal"),
+        lambda found: np.allclose(np.ravel(found.interval()), expected, rtol=0, atol=0.02 * y.std()),
+    )
+
+
+def test_diversity(variant):
+    copies = OTHER[np.arange(800) % 10] + 0.003 * REAL[::-1]
+    check(variant, lambda: fi.diversity(variant.given(copies), variant.given(REAL)), lambda found: 9 < found.count < 12)
+
+
+@pytest.mark.parametrize("standardize", [False, True])
+def test_critic_distance(variant, standardize):
+    check(
+        variant,
+        lambda: fi.critic_distance(variant.given(MOVED), variant.given(REAL), steps=100, standardize=standardize),
+        lambda found: found.value > 3 * found.error,
+        only_flagged=not standardize,
+    )
+
+
+def test_smoothed_critic_distance(variant):
+    def measured():
+        samples = variant.given(MOVED), variant.given(REAL)
+        return fi.smoothed_critic_distance(*samples, "gaussian", noises=[0.1], steps=100, standardize=True)
+
+    check(variant, measured, lambda found: found.quality.beats_baseline)
+
+
+def test_empirical_wasserstein(variant):
+    apart = cdist(variant.values(MOVED[:50]), variant.values(REAL[:50]))
+    check(
+        variant,
+        lambda: fi.empirical_wasserstein(variant.given(MOVED[:50]), variant.given(REAL[:50])),
+        lambda found: found == pytest.approx(apart[linear_sum_assignment(apart)].mean()),
+    )
+
+
+def test_log_ratio(variant):
+    check(
+        variant,
+        lambda: fi.log_ratio(variant.given(MOVED), variant.given(REAL), "quadratic", steps=100),
+        lambda found: 0.7 < found.divergence().value < 1.4,  # the symmetric KL divergence is 1
+    )
+
+
+def test_gan(variant):
+    def is_right(found):
+        made = variant.restore(found.sample(1000))
+        return np.all(np.abs(made.mean(0)) < 0.5) and np.all(np.abs(np.log(made.std(0))) < 0.5)
+
+    check(
+        variant,
+        lambda: fi.gan(variant.given(REAL), 3, hidden=0, steps=300, learning_rate=0.01, critic="quadratic"),
+        is_right,
+    )
+
+
+def squares(x, task):
+    return (task[0] @ x[:3] + x[3] - task[1]) ** 2 / 2 / 0.3**2
+
+
+def test_niw_meta(variant):
+    draw = np.random.default_rng(1)
+    y = REAL[:200] @ [1, -2, 1.5] + np.repeat(draw.normal(size=10), 20) + 0.3 * draw.normal(size=200)
+    rows = variant.given(REAL[:200])
+    tasks = [(rows[i : i + 20], y[i : i + 20]) for i in range(0, 200, 20)]
+
+    def is_right(prior):
+        x = np.asarray(prior.adapt(tasks[0]).x, float)
+        return np.std(variant.values(REAL[:200])[:20] @ x[:3] + x[3] - y[:20]) < 0.4
+
+    check(variant, lambda: fi.niw_meta(squares, np.zeros(4), tasks, steps=300), is_right)
