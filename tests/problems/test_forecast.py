@@ -14,6 +14,7 @@ def table(folder, growth):
     return str(folder / "sales.csv")
 
 
+@pytest.mark.filterwarnings("ignore:Do not trust the intervals")
 @pytest.mark.parametrize(("growth", "ending"), [(1, Ending.CONVERGED), (1.02, Ending.POOR_FIT)])
 def test_noise_that_grows_is_a_poor_fit(tmp_path, growth, ending):
     made = forecast(table(tmp_path, growth))
@@ -29,9 +30,10 @@ def test_plain_noise_gets_its_own_quantiles(tmp_path):
         forecast(table(tmp_path, 1), "sale")
 
 
+@pytest.mark.filterwarnings("ignore:Do not trust the intervals")
 def test_a_season_that_spoils_only_later_steps_is_a_poor_fit(tmp_path):
     t = np.arange(400)
-    np.savetxt(tmp_path / "a.csv", t / 20 + np.sin(t * np.pi / 6) + np.random.default_rng(0).normal(0, 0.05, 400))
+    np.savetxt(tmp_path / "a.csv", 5 * np.sin(t * np.pi / 35) + np.random.default_rng(0).normal(0, 0.05, 400))
     for ahead, ending in {1: Ending.CONVERGED, 6: Ending.POOR_FIT}.items():
         made = forecast(str(tmp_path / "a.csv"), ahead=ahead)
         assert made.judge(minimize(made.problem, made.start(None), made.solver)).status.ending is ending

@@ -21,7 +21,7 @@ from jaxtyping import Array, Float, Int
 
 from ..core import trees
 from ..core.errors import InputError
-from ..core.inputs import as_float64
+from ..core.inputs import as_floats
 from ..core.result import Quality, Result
 from ..core.setup import check_key
 from ..core.solver import begin, with_array_numbers
@@ -165,7 +165,8 @@ def example_weights(X: Any, y: Any, trusted: tuple[Any, Any], *, key: Array | in
 def _rows(argument: str, X: Any, columns: int | None = None) -> Float[np.ndarray, "rows d"]:
     """Rows of numbers in 64 bits."""
     expected = "an array of shape (rows, columns)" if columns is None else f"rows of {columns} numbers, as the examples"
-    rows = as_float64(argument, X, expected, ndim=2)
+    with jax.enable_x64(True):
+        rows = np.asarray(as_floats(argument, X, expected, ndim=2), np.float64)
     if columns is not None and rows.shape[1] != columns:
         raise InputError(argument, f"rows of {rows.shape[1]} numbers", expected)
     return rows

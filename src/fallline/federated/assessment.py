@@ -1,4 +1,4 @@
-"""Whether a training worked, judged at its final model; and what in the data may be why not.
+"""Whether a training worked, judged at its final model.
 
 A small model is tested by a step along its whitened gradient: if that lowers the training loss much, the model is no
 minimum. Any model must be better than a constant prediction or its start, and no worse than the start.
@@ -7,8 +7,6 @@ minimum. Any model must be better than a constant prediction or its start, and n
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
-from typing import Any, NamedTuple
 
 import equinox as eqx
 import jax
@@ -19,19 +17,16 @@ from jaxtyping import Array, Float, PyTree
 from ..core import trees
 from ..distributed.federation import Method
 from ..distributed.slopes import with_mean_inputs
-from ..parts.scaling import column_names, column_scales
-from .clients import Clients, as_clients
+from .clients import Clients
 from .conditioning import NO_DERIVATIVE, Conditioned, Sample, is_small, whitened_gradients
 
-__all__ = ["Causes", "causes_in", "shortfalls"]
+__all__ = ["shortfalls"]
 
 _SHARE = 0.1  # of the loss, by which a usable model may be above another one
 # Of what a model gains over a constant, the share that it may leave: the loss of separable classes has no minimum.
 _OF_GAIN, _OF_GAIN_LOOSELY = 1e-3, 0.1
 _LENGTHS = 2.0 ** np.arange(-8, 8)  # of the steps that are tried, in whitened variables
 _MOST_CLASSES = 100
-_UNEVEN, _OUTLYING = 30.0, 1e3  # in standard deviations
-_RESOLVED = 100  # the least roundings in a standard deviation
 
 
 @eqx.filter_jit
@@ -81,39 +76,3 @@ def _has_classes(rows: PyTree) -> bool:
     targets = min(reversed(leaves), key=np.size)
     is_whole = len(leaves) > 1 and not np.iscomplexobj(targets) and np.all(targets == np.round(1.0 * targets))
     return bool(is_whole and len(np.unique(targets)) <= np.clip(len(targets) // 10, 2, _MOST_CLASSES))
-
-
-class Causes(NamedTuple):
-    """Sentences on the columns of the data: those that no change of variables cures, and those on their units."""
-
-    lasting: tuple[str, ...]
-    of_units: tuple[str, ...]
-
-
-def causes_in(clients: Sequence[PyTree], dtype: Any) -> Causes:
-    """Look at the first table of the clients' data as it was given, before it is rounded to the run's precision."""
-    with jax.enable_x64(True):
-        wide = [jax.tree.leaves(own) for own in as_clients(clients)]
-    place = next((i for i, a in enumerate(wide[0]) if a.ndim == 2 and a.dtype.kind in "iuf"), None)
-    if place is None:
-        return Causes((), ())
-    rows = np.concatenate([own[place] for own in wide])
-    if len(rows := rows[np.isfinite(rows).all(axis=1)]) < 2:
-        return Causes((), ())
-    scales = column_scales(rows[:: max(1, rows.size // 2**20)])
-    table = next((a for a in jax.tree.leaves(clients[0]) if len(getattr(a, "columns", ())) == rows.shape[1]), None)
-    names, varies, far = np.array(column_names(table, rows.shape[1])), ~scales.constant, np.abs(scales.center)
-    reach = np.maximum(rows.max(axis=0) - scales.center, scales.center - rows.min(axis=0))
-
-    def said(text: str, chosen: np.ndarray) -> tuple[str, ...]:
-        some = names[chosen & varies]
-        return (text.format(", ".join(some[:4]) + ", …" * (len(some) > 4)),) * bool(len(some))
-
-    is_rounded = scales.scale < _RESOLVED * np.finfo(dtype).eps * far
-    lasting = said("the precision of the run hides how {} varies: subtract a typical value", is_rounded)
-    lasting += said("an outlier in {} hides the other values: clip or transform it", reach > _OUTLYING * scales.scale)
-    of_units = said("the origin is far from the values of {}", far > _UNEVEN * scales.scale)
-    of_units += said("the units of {} are far smaller than those of others", _UNEVEN * reach < reach.max())
-    if not of_units and not 1 / _UNEVEN < scales.scale.max(initial=0, where=varies) < _UNEVEN:
-        of_units = said("the scale of {} is far from 1", varies)
-    return Causes(lasting, of_units)

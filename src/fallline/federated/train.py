@@ -24,7 +24,8 @@ from ..distributed.network_lasso import NetworkLasso
 from ..distributed.node_problems import LinearLoss
 from ..distributed.replicas import ReplicaState
 from ..distributed.slopes import with_mean_inputs
-from .assessment import causes_in, shortfalls
+from ..parts.column_causes import Causes, causes_in
+from .assessment import shortfalls
 from .clients import Clients, as_clients, hold_out, is_finite, length, shares, take
 from .conditioning import conditioned, sample_of
 from .local import fed_avg
@@ -227,7 +228,9 @@ def train(
         variables.are_changed or getattr(method, "measured", "") == "variables" or isinstance(solver, NetworkLasso)
     )
     doubts = _doubts(
-        causes_in(clients, trees.real_dtype(x)), is_cured, has_failed=bool(lacks) or status.ending in _FAILED
+        causes_in(clients, as_clients, trees.real_dtype(x)),
+        is_cured,
+        has_failed=bool(lacks) or status.ending in _FAILED,
     )
     answer = _restored(answer, variables)
     before, after, constant = _judged(loss, rebuild, rows, is_sound, x, answer)
@@ -255,7 +258,7 @@ def train(
     )
 
 
-def _doubts(causes: Any, is_cured: bool, *, has_failed: bool) -> tuple[str, ...]:
+def _doubts(causes: Causes, is_cured: bool, *, has_failed: bool) -> tuple[str, ...]:
     """What in the data speaks against the result. It is a warning of Python's too if the training failed."""
     advice = "standardize the columns, or leave the step size and other lengths to a method that measures them"
     doubts = (*causes.lasting, *(f"{cause}: {advice}" for cause in causes.of_units if not is_cured))

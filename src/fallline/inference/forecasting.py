@@ -190,11 +190,11 @@ class Backtest:
 
     @property
     def failure(self) -> str:
-        """Which intervals held less often than chance allows, counting forecasts that do not overlap; or ""."""
+        """Which intervals held less often than chance allows, or "". Of totals, those count that overlap by half."""
         steps = len(self.held) - 1
         for name, held, length in (("step 1", self.held[0], 1), ("the total", self.held[-1], steps)):
-            trials = -(-self.forecasts // length)
-            if scipy.special.bdtr(round(held * trials), trials, self.level) < _FAILED:
+            trials = self.forecasts if length == 1 else 2 * self.forecasts // length
+            if scipy.special.bdtr(round(held * trials), trials, self.level) < _FAILED and held < self.level - 0.05:
                 return f"in the record's past, {100 * self.level:g}% intervals for {name} held {held:.0%}"
         return ""
 

@@ -57,6 +57,7 @@ from ..core.setup import check_key
 from ..core.solution import Solution
 from ..core.solver import Solver, State
 from ..core.status import OWN_TEST, Ending, Status
+from ..parts.column_causes import causes_in
 from .expected_loss import ExpectedLoss, Traced, check_options, descend, last_quarter
 from .local_posterior import Gaussian, Langevin, Loss, Quadratic, langevin, laplace
 from .tasks import as_stack, as_stream, as_task, count_rows
@@ -294,6 +295,12 @@ class LearntPrior(_Belief):
     _trace: Callable[[PyTree], Traced]
     _is_exact: bool
     _is_full: bool
+    _doubts: tuple[str, ...] = ()
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """Signs that the training has not come to rest, and what in the columns of the tasks may spoil it."""
+        return (*super().warnings, *self._doubts)
 
     def __repr__(self) -> str:
         doubt = "\nthe spread is too small if tasks differ by more than SGLD's steps reach: test it on new tasks"
@@ -396,7 +403,14 @@ def niw_meta(
     if isinstance(solver, EM) and steps and run.status.ending in (Ending.STEP_LIMIT, Ending.STALLED):
         change = float(run.measures["change"])
         warn(f"EM still changes by {change:.2g}: raise `steps`, unless a spread tends to 0 or the loss is not smooth")
-    return LearntPrior(_prior(run.x), run, functools.partial(_shaped, x, rebuild), trace, is_exact, is_full)
+    prior = LearntPrior(_prior(run.x), run, functools.partial(_shaped, x, rebuild), trace, is_exact, is_full)
+    if lengths is None or is_traced((run.status, source)):
+        return prior
+    causes = causes_in(tasks, lambda tasks: [as_task("tasks", task) for task in tasks], trees.real_dtype(x))
+    of_units = () if prior.success else (f"{cause}: standardize the columns" for cause in causes.of_units)
+    for doubt in (doubts := (*causes.lasting, *of_units)):
+        warn(f"tasks: {doubt}")
+    return dataclasses.replace(prior, _doubts=doubts)
 
 
 def _shaped(like: PyTree, rebuild: Callable[[PyTree], PyTree], theta: Array) -> PyTree:

@@ -1,0 +1,56 @@
+"""What in the columns of data may spoil a training, for methods that see them only through the user's loss."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+from jaxtyping import PyTree
+
+from .scaling import column_names, column_scales
+
+__all__ = ["Causes", "causes_in"]
+
+_UNEVEN, _OUTLYING = 30.0, 1e3  # in standard deviations
+_RESOLVED = 100  # the least roundings in a standard deviation
+
+
+class Causes(NamedTuple):
+    """Sentences on the columns of the data: those that no change of variables cures, and those on their units."""
+
+    lasting: tuple[str, ...]
+    of_units: tuple[str, ...]
+
+
+def causes_in(parts: Sequence[PyTree], convert: Callable[[Any], Sequence[PyTree]], dtype: Any) -> Causes:
+    """Look at the first table of data that come in parts, before it is rounded to `dtype`.
+
+    `convert` turns the parts, as the user gave them, into pytrees of arrays.
+    """
+    with jax.enable_x64(True):
+        wide = [jax.tree.leaves(own) for own in convert(parts)]
+    place = next((i for i, a in enumerate(wide[0]) if a.ndim == 2 and a.dtype.kind in "iuf"), None)
+    if place is None:
+        return Causes((), ())
+    rows = np.concatenate([own[place] for own in wide])
+    if len(rows := rows[np.isfinite(rows).all(axis=1)]) < 2:
+        return Causes((), ())
+    scales = column_scales(rows[:: max(1, rows.size // 2**20)])
+    table = next((a for a in jax.tree.leaves(parts[0]) if len(getattr(a, "columns", ())) == rows.shape[1]), None)
+    names, varies, far = np.array(column_names(table, rows.shape[1])), ~scales.constant, np.abs(scales.center)
+    reach = np.maximum(rows.max(axis=0) - scales.center, scales.center - rows.min(axis=0))
+
+    def said(text: str, chosen: np.ndarray) -> tuple[str, ...]:
+        some = names[chosen & varies]
+        return (text.format(", ".join(some[:4]) + ", …" * (len(some) > 4)),) * bool(len(some))
+
+    is_rounded = scales.scale < _RESOLVED * np.finfo(dtype).eps * far
+    lasting = said("the precision of the run hides how {} varies: subtract a typical value", is_rounded)
+    lasting += said("an outlier in {} hides the other values: clip or transform it", reach > _OUTLYING * scales.scale)
+    of_units = said("the origin is far from the values of {}", far > _UNEVEN * scales.scale)
+    of_units += said("the units of {} are far smaller than those of others", _UNEVEN * reach < reach.max())
+    if not of_units and not 1 / _UNEVEN < scales.scale.max(initial=0, where=varies) < _UNEVEN:
+        of_units = said("the scale of {} is far from 1", varies)
+    return Causes(lasting, of_units)
