@@ -59,6 +59,6 @@ def test_a_task_is_remembered_although_the_mean_of_its_inputs_has_nearly_all_the
     draw, units = np.random.default_rng(4), np.array([1, unit, 1])
     old, new = (1.5 + draw.normal(0, spreads, (200, 3)) for spreads in ([0.4, 0, 0], [0.4, 0.4, 0]))
     first = train(squares, {"w": np.zeros((3, 1)), "b": np.zeros(1)}, [(units * old, old[:, 0])], fot(step_size))
-    second = train(squares, first.x, [(units * new, new[:, 1])], fot(step_size, after=first))
+    second = train(squares, first.x, [(units * new, new[:, 0] + new[:, 1] - 1.5)], fot(step_size, after=first))
     assert 2 * squares(second.x, (units * old, old[:, 0])).mean() < 0.02 * old[:, 0].var()
     assert 2 * second.mean_loss < 0.02 * new[:, 1].var() and second.success

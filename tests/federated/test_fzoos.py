@@ -60,7 +60,7 @@ def test_fed_zo_with_all_directions_is_fed_avg(regressions):
 
 
 @pytest.mark.slow
-def test_no_client_is_queried_to_fill_up_a_group(x64):
+def test_no_client_is_queried_to_fill_up_a_group(x32):
     asked = []
 
     def experiment(x, rows):
@@ -69,8 +69,8 @@ def test_no_client_is_queried_to_fill_up_a_group(x64):
         return (np.asarray(rows) - np.asarray(x)[0]) ** 2
 
     def loss(x, rows):
-        return jax.pure_callback(experiment, jax.ShapeDtypeStruct(rows.shape, float), x, rows, vmap_method="sequential")
+        return jax.pure_callback(experiment, jax.ShapeDtypeStruct(rows.shape, "f"), x, rows, vmap_method="sequential")
 
     method = fzoos(local_steps=2, active=1, nearest=5, features=10)
-    fit = train(loss, np.zeros(1), list(np.arange(11.0)[:, None]), method, rounds=2, held_out=0)
+    fit = train(loss, np.zeros(1, "f"), list(np.arange(11, dtype="f")[:, None]), method, rounds=2, held_out=0)
     assert np.bincount(asked).tolist() == [int(fit.calls.local_value) // 11] * 11

@@ -18,15 +18,18 @@ from fallline.federated.parties import Agreement, Letter, Server, answer
 DRAW = np.random.default_rng(0)
 CLIENTS = [{"rows": DRAW.normal(size=(10, 2)), "y": DRAW.integers(0, 2, 10)} for _ in range(3)]
 START = DRAW.normal(size=(2, 6)), DRAW.normal(size=(6, 2)), np.zeros(2)
+# Only a simulation measures a step size that is left out.
 METHODS = {
-    "curricula around FedSpeed": lambda: ff.fed_curricula(ff.fed_speed(sampled=2), scorer="mix", client_order="anti"),
-    "adversarial": ff.fed_adversarial,
-    "decentralized_noise": lambda: fd.decentralized_noise(threshold=0.5, local_models=True),
+    "curricula around FedSpeed": lambda: ff.fed_curricula(
+        ff.fed_speed(0.1, sampled=2), scorer="mix", client_order="anti"
+    ),
+    "adversarial": lambda: ff.fed_adversarial(0.1),
+    "decentralized_noise": lambda: fd.decentralized_noise(0.1, threshold=0.5, local_models=True),
     "diff2": lambda: fd.diff2(restart=2, local_steps=2, sampled=0.25, noise_by="clients"),
-    "ferret": lambda: ff.ferret(directions=6),
-    "fed_loge": ff.fed_loge,
-    "fot": ff.fot,
-    "fzoos": lambda: ff.fzoos(local_steps=2, active=1, features=20, nearest=12),
+    "ferret": lambda: ff.ferret(0.1, directions=6),
+    "fed_loge": lambda: ff.fed_loge(0.1),
+    "fot": lambda: ff.fot(0.1),
+    "fzoos": lambda: ff.fzoos(0.01, local_steps=2, active=1, features=20, nearest=12),
 }
 
 

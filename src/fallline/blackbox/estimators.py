@@ -34,7 +34,8 @@ __all__ = ["Differences", "central_differences", "forward_differences"]
 
 
 _OF_WIDTH = 0.1  # the largest radius within a set, relative to its width
-_UNEVEN = 4  # the ratio of the sides of a box from which its coordinates have units of their own
+_UNEVEN = 4  # a side or an entry of so many times the shortest side shows that coordinates have their own units
+_ROUNDINGS = 30  # the least radius of such a coordinate
 
 
 class Differences(eqx.Module):
@@ -79,7 +80,7 @@ class Differences(eqx.Module):
         return Calls(value=2 * self.directions + (self.directions if is_noisy(problem) else 1))
 
     def _radius(self, problem: Any, x: PyTree, power: float) -> Any:
-        """ν: a number, or within a box whose sides differ much one for each coordinate."""
+        """ν: a number, or within a box in units of its own one for each coordinate."""
         if self.radius is not None:
             return self.radius
         flat = trees.flatten(x)
@@ -95,9 +96,9 @@ class Differences(eqx.Module):
         # Different slopes give a simplex two corners. Only a box has the same corners for equal slopes.
         sides, again = across(jnp.arange(1, flat.size + 1, dtype=flat.dtype)), across(jnp.ones_like(flat))
         radius = jnp.where(sides.max() > 0, jnp.minimum(radius, _OF_WIDTH * sides.max()), radius)
-        is_uneven = jnp.all((sides == again) & (sides > 0)) & (sides.max() > _UNEVEN * sides.min())
-        own = jnp.minimum(share * jnp.maximum(sides / 2, jnp.abs(flat)), _OF_WIDTH * sides)
-        return jnp.where(is_uneven, own, radius)
+        is_box = jnp.all((sides == again) & (sides > 0))
+        own = jnp.minimum(jnp.maximum(share * sides / 2, _ROUNDINGS * jnp.spacing(jnp.abs(flat))), _OF_WIDTH * sides)
+        return jnp.where(is_box & (jnp.maximum(sides, jnp.abs(flat)).max() > _UNEVEN * sides.min()), own, radius)
 
 
 def _directions(problem: Problem, x: PyTree, key: Any, count: int) -> tuple[Array, Callable[[Any], Array]]:
@@ -126,8 +127,8 @@ def forward_differences(directions: int = 100, radius: float | None = None) -> D
     **Arguments:**
     - `directions`: m, over which the estimate is a mean.
     - `radius`: ν, in the units of x; by default 5e-3 in 32 bits and 6e-6 in 64, times the largest entry of x if that is
-      above 1; within a set at most a tenth of its width. In a box whose sides differ much, each coordinate has its own
-      by its side. Where the function has steps or noise of its own, take it larger than those.
+      above 1; within a set at most a tenth of its width. In a box whose sides differ much, or that is far from 0, each
+      coordinate has its own, by its side. Where the function has steps or noise of its own, take it larger than those.
 
     **Raises:** `InputError` for numbers out of range.
     """

@@ -173,7 +173,7 @@ def fot(
     **Raises:** `InputError` for a number out of range; and when a run begins, for a model without layers, or with other
     ones than in `after`.
     """
-    centered = threshold is None
+    centered, fields = threshold is None, settings(step_size, options, with_units=(threshold,))
     check_positive("threshold", threshold := 0.95 if threshold is None else threshold)
     if not is_traced(threshold) and threshold > 1:
         raise InputError("threshold", threshold, "a share above 0 and at most 1")
@@ -185,4 +185,4 @@ def fot(
         raise InputError("after", trees.describe(after), "what `train` returned for the last task with `fot`")
     numbers: dict[str, Any] = {"threshold": 1.0 * threshold, "increment": 1.0 * increment}
     numbers |= {"known": known, "variables": getattr(after, "variables", None), "centered": centered}
-    return FOT(**settings(step_size, options), **numbers, sketch_size=sketch_size and int(sketch_size))
+    return FOT(**fields, **numbers, sketch_size=sketch_size and int(sketch_size))

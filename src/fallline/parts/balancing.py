@@ -48,6 +48,7 @@ def balance(rows: Any, standardize: bool | None = None) -> Balance:
             usual = spreads[varies & (2 * np.sum(rows != np.median(rows, axis=0), axis=0) > len(rows))]
             standardize = ranges.max() > _UNEVEN_RANGES * ranges[varies].min()
             standardize |= usual.max(initial=0) > _UNEVEN_SPREADS * usual.min(initial=np.inf)
+            standardize |= np.ptp(scales.center[varies]) > _UNEVEN_RANGES * spreads.max()  # a year beside a length
         if standardize:
             stretch[varies] = spreads.max() / spreads[varies]
     return Balance(rows.mean(axis=0), stretch, low, high)
