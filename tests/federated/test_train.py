@@ -88,7 +88,7 @@ def test_success_rests_on_the_final_model(regressions):
     perfect, early = (regressions.train(fed_avg(0.3, local_steps=1), rounds) for rounds in (400, 1))
     assert perfect.success and perfect.status.ending is Ending.STEP_LIMIT and not perfect.warnings
     assert "success: True" in str(perfect) and "a constant prediction" in str(perfect)
-    far = train(root, 100.0, CLIENTS, fed_avg(0.01, local_steps=1), rounds=3, batch_size=None, held_out=0)
+    far = train(root, 1e3, CLIENTS, fed_avg(0.8, local_steps=1), rounds=3, batch_size=None, held_out=0)
     assert far.quality.beats_baseline and not far.success and "no minimum" in far.warnings[0]
     assert not means(CLIENTS, 3.0).success and early.quality.value > perfect.quality.value
 

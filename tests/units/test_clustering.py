@@ -2,8 +2,17 @@
 
 import numpy as np
 import pytest
+from scipy.spatial.distance import cdist
 
-from fallline.clustering import few_shot_accuracy, simple_binary_classification, transductive_few_shot
+from fallline import minimize
+from fallline.clustering import (
+    KMeans,
+    few_shot_accuracy,
+    lloyd,
+    power_k_means,
+    simple_binary_classification,
+    transductive_few_shot,
+)
 from units.harness import VARIANTS, check
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("variant", VARIANTS, ids=str)]
@@ -30,3 +39,16 @@ def test_transductive_few_shot(variant):
 
 def test_few_shot_accuracy(variant):
     check(variant, lambda: few_shot_accuracy(variant.given(TABLE), FEW), lambda found: found >= 0.8)
+
+
+@pytest.mark.parametrize("solver", [lloyd, power_k_means])
+def test_k_means_ends_at_the_means_of_its_clusters(variant, solver):
+    rows = variant.values(TABLE)
+
+    def is_right(found):
+        centers = np.asarray(found.x, float)
+        nearest = cdist(rows, centers).argmin(axis=1)
+        means = np.array([rows[nearest == k].mean(axis=0) for k in range(2)])
+        return np.abs(means - centers).max() < 0.05 * (rows - means[nearest]).std(axis=0).max()
+
+    check(variant, lambda: minimize(KMeans(variant.given(TABLE)), rows[:2], solver()), is_right)

@@ -25,6 +25,7 @@ __all__ = ["shortfalls"]
 _SHARE = 0.1  # of the loss, by which a usable model may be above another one
 # Of what a model gains over a constant, the share that it may leave: the loss of separable classes has no minimum.
 _OF_GAIN, _OF_GAIN_LOOSELY = 1e-3, 0.1
+_OF_START = 1e-9  # the same for the gain over the start, which may be poor: this only excuses a loss of nearly 0
 _LENGTHS = 2.0 ** np.arange(-8, 8)  # of the steps that are tried, in whitened variables
 _MOST_CLASSES = 100
 
@@ -47,10 +48,11 @@ def shortfalls(posed: Conditioned, z: PyTree, sample: Sample, *, is_personal: bo
             if (measured := whitened_gradients(problem, z, sample.pooled, differentiates)) is not None:
                 direction = measured[0] @ measured[1] / measured[2]
     value, start = float(_value(problem, z, is_personal)), float(_value(problem, posed.start, False))
-    constant = start
+    constant, of_gain = start, _OF_START
     if (blind := with_mean_inputs(problem.rows)) is not None:
         without = eqx.tree_at(lambda p: p.rows, problem, jax.device_put(blind))
-        constant = float(_value(without, z, is_personal))
+        is_loose = (is_method and not method.minimizes) or _has_classes(sample.pooled.rows)
+        constant, of_gain = float(_value(without, z, is_personal)), _OF_GAIN_LOOSELY if is_loose else _OF_GAIN
     if not np.isfinite(value):
         return ("the training loss is not finite",)
     if _is_above(value, start, _OF_GAIN * (constant - start)):
@@ -58,8 +60,7 @@ def shortfalls(posed: Conditioned, z: PyTree, sample: Sample, *, is_personal: bo
     if direction is not None:
         tried = (trees.unflatten(point, z) for point in np.asarray(trees.flatten(z)) - _LENGTHS[:, None] * direction)
         least = np.fmin.reduce([value, *(float(_value(problem, point, False)) for point in tried)])
-        is_loose = (is_method and not method.minimizes) or _has_classes(sample.pooled.rows)
-        if _is_above(value, least, (_OF_GAIN_LOOSELY if is_loose else _OF_GAIN) * (constant - least)):
+        if _is_above(value, least, of_gain * (constant - least)):
             return (f"no minimum: one step on all clients' data lowers the training loss {value:.4g} to {least:.4g}",)
     elif blind is not None and not value < constant - _OF_GAIN * abs(constant):
         return (f"the training loss {value:.4g} is no better than that of a constant prediction, {constant:.4g}",)

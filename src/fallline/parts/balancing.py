@@ -15,7 +15,8 @@ from .scaling import column_names, column_scales
 __all__ = ["Balance", "balance", "outlier_warnings"]
 
 _OUTLYING = 50.0  # robust standard deviations from the center, beyond which a value is an outlier
-_UNEVEN_SPREADS, _UNEVEN_RANGES = 10.0, 30.0  # the ratios from which columns count as having different units
+# Columns count as having different units from these ratios on. The ranges of pixels differ by up to 255.
+_UNEVEN_SPREADS, _UNEVEN_RANGES, _APART = 10.0, 300.0, 30.0
 
 
 @dataclasses.dataclass(frozen=True)
@@ -38,17 +39,19 @@ def balance(rows: Any, standardize: bool | None = None) -> Balance:
     """Measure rows of shape (n, d). With `standardize=None` the columns are stretched if their units seem to differ."""
     rows = np.asarray(rows, np.float64)
     scales = column_scales(rows)
-    is_outlying = (np.abs(rows - scales.center) > _OUTLYING * scales.scale).any(axis=0)
-    reach = np.where(is_outlying, _OUTLYING / 10 * scales.scale, np.inf)
+    differing = np.mean(rows != np.median(rows, axis=0), axis=0)
+    typical = scales.scale / np.sqrt(np.where(differing > 0, differing, 1))  # a rare value is not an outlier
+    is_outlying = (np.abs(rows - scales.center) > _OUTLYING * typical).any(axis=0)
+    reach = np.where(is_outlying, _OUTLYING / 10 * typical, np.inf)
     rows = np.clip(rows, low := scales.center - reach, high := scales.center + reach)
     ranges, stretch = np.ptp(rows, axis=0), np.ones(rows.shape[1])
     spreads = np.maximum(rows.std(axis=0), ranges / 10)  # so that rare values do not become huge
     if (varies := ranges > 1e-13 * np.abs(scales.center)).any():
         if standardize is None:
-            usual = spreads[varies & (2 * np.sum(rows != np.median(rows, axis=0), axis=0) > len(rows))]
+            usual = spreads[varies & (differing > 0.5)]
             standardize = ranges.max() > _UNEVEN_RANGES * ranges[varies].min()
             standardize |= usual.max(initial=0) > _UNEVEN_SPREADS * usual.min(initial=np.inf)
-            standardize |= np.ptp(scales.center[varies]) > _UNEVEN_RANGES * spreads.max()  # a year beside a length
+            standardize |= np.ptp(scales.center[varies]) > _APART * spreads.max()  # a year beside a length
         if standardize:
             stretch[varies] = spreads.max() / spreads[varies]
     return Balance(rows.mean(axis=0), stretch, low, high)
