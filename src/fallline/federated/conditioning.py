@@ -91,7 +91,7 @@ def conditioned(problem: Clients, x: PyTree, method: Any, sample: Sample) -> Con
     if (inherited := method.inherited()) is not None:
         found = _standardized(found, inherited, sample, may_restart=False)
     elif method.measured == "variables":
-        if len(_layers(problem, x)) >= method.least_layers and (standard := _standard_layer(problem, x, sample)):
+        if len(_layers(problem, x)) >= method.least_layers and (standard := _standard_layer(found, sample)):
             found = _standardized(found, Variables(standard), sample, may_restart=True)
         if not method.needs_layers and is_small(problem, x, sample):
             with contextlib.suppress(*NO_DERIVATIVE):
@@ -135,8 +135,14 @@ def _first_inputs(problem: Clients, x: PyTree, rows: PyTree) -> Float[Array, "pl
     return layer_inputs(lambda x, rows: problem.losses(x, rows), x, rows)[1][0]
 
 
-def _standard_layer(problem: Clients, x: PyTree, sample: Sample) -> StandardLayer | None:
+def _is_scale_free(method: Method) -> bool:
+    """Whether the method finds its own step size, so that a factor common to all variables means nothing to it."""
+    return method.default_step_size is None
+
+
+def _standard_layer(found: Conditioned, sample: Sample) -> StandardLayer | None:
     """The change that standardizes the inputs of the first layer; None if they are near enough to that."""
+    problem, x = found.problem, found.start
     layer, dtype = _layers(problem, x)[0], trees.real_dtype(x)
     inputs = np.asarray(_first_inputs(problem, x, sample.pooled.rows))
     if np.iscomplexobj(inputs) or not np.isfinite(inputs).all():
@@ -150,7 +156,7 @@ def _standard_layer(problem: Clients, x: PyTree, sample: Sample) -> StandardLaye
         return None
     scale = np.where(varies, scale, np.maximum(np.abs(center), 1))
     is_uneven = reach.max() > 3 * _UNEVEN * reach[varies].min()
-    is_sized = 1 / _UNEVEN < scale[varies].max() < _UNEVEN / 2
+    is_sized = _is_scale_free(found.method) or 1 / _UNEVEN < scale[varies].max() < _UNEVEN / 2
     if is_sized and not is_uneven and np.all(np.abs(center) <= _OFF_CENTER * np.where(varies, scale, 1)):
         return None
     return StandardLayer(layer, center.astype(dtype), scale.astype(dtype))
@@ -236,7 +242,7 @@ def _whitened(found: Conditioned, sample: Sample) -> Conditioned:
         calls, is_curved = calls + Calls(hvp=len(steps)), np.abs(values).max() > level / 4
     found, lengths = found._replace(calls=found.calls + calls), np.linalg.svd(steps, compute_uv=False)
     is_sized = lengths[-1] > 1 / _UNEVEN and lengths[0] < _UNEVEN / 2
-    if lengths[0] < _UNEVEN / 2 * lengths[-1] and (is_sized or not is_curved):
+    if lengths[0] < _UNEVEN / 2 * lengths[-1] and (is_sized or not is_curved or _is_scale_free(found.method)):
         return found
     whitened = Whitened(np.asarray(trees.flatten(x)), steps.astype(dtype))
     found = _in(found, Variables(found.variables.standard, whitened), jax.tree.map(np.zeros_like, x))
