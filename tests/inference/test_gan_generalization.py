@@ -125,7 +125,7 @@ def test_tables_in_another_order_or_beyond_32_bits():
     table = pd.DataFrame(REAL)
     with pytest.raises(InputError, match="the order that generated has"):
         inference.diversity(table, table.iloc[:, ::-1])
-    with jax.enable_x64(False), pytest.warns(UserWarning, match="too little for 32 bits"):
+    with jax.enable_x64(False), pytest.warns(UserWarning, match="lose their precision in 32 bits"):
         inference.critic_distance(1e9 + table, 1e9 + table, np.abs)
 
 

@@ -230,18 +230,10 @@ def columns(own: Any) -> list[str]:
     return [str(name) for table in jax.tree.leaves(own) for name in getattr(table, "columns", ())]
 
 
-def _array(argument: str, given: Any) -> np.ndarray:
-    array = np.asarray(given)
-    if array.dtype == object and columns(given) and all(getattr(d, "kind", "O") in "biuf" for d in given.dtypes):
-        return given.to_numpy(float, na_value=np.nan)  # truth values beside numbers
-    if np.ma.isMaskedArray(given) and np.ma.is_masked(given):
-        raise InputError(argument, f"{trees.describe(given)} with masked entries", "none: fill them or drop their rows")
-    narrow = jax.dtypes.canonicalize_dtype(array.dtype) if array.dtype.kind in "iu" else array.dtype
-    return array.astype(float) if narrow != array.dtype and np.any(array != array.astype(narrow)) else array
-
-
 def _examples(argument: str, own: Any) -> PyTree:
-    own = as_arrays(jax.tree.map(lambda a: _array(argument, a), as_arrays(own)))
+    for masked in (a for a in jax.tree.leaves(own) if np.ma.isMaskedArray(a) and np.ma.is_masked(a)):
+        raise InputError(argument, f"{trees.describe(masked)} with masked entries", "none: fill them or drop the rows")
+    own = jax.tree.map(np.asarray, as_arrays(own))
     leaves = jax.tree.leaves(own)
     lengths = {a.shape[:1] for a in leaves}
     if len(lengths) != 1 or lengths & {(), (0,)} or any(a.dtype.kind in "OSUMm" for a in leaves):

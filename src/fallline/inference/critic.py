@@ -278,12 +278,7 @@ def as_rows(
     array = np.asarray((inputs.as_float64 if wide else inputs.as_floats)(name, sample, expected))
     if array.ndim == 0 or len(array) < least or columns not in (None, array[0].size):
         raise InputError(name, trees.describe(array), expected)
-    rows = array.reshape(len(array), -1).astype(float if wide else trees.real_dtype(array), copy=False)
-    if least > 1 and (given := np.reshape(np.asarray(sample), rows.shape)).itemsize > rows.itemsize:
-        ranges, sizes = np.ptp(given, axis=0), np.abs(given[0])
-        if (lost := (1e-14 * sizes < ranges) & (ranges < 1e-5 * sizes)).any():
-            warn(f"{name}: column {lost.argmax()} varies too little for 32 bits of precision: center it")
-    return rows
+    return array.reshape(len(array), -1).astype(float if wide else trees.real_dtype(array), copy=False)
 
 
 def two_samples(least: int, wide: bool = False, **samples: Any) -> tuple[np.ndarray, np.ndarray]:

@@ -18,16 +18,10 @@ _RESOLVED = 100  # the least roundings in a standard deviation
 
 
 class Causes(NamedTuple):
-    """Sentences on the columns of the data: on rounding, on outliers, and on their units."""
+    """Sentences on the columns of the data: those that no change of variables cures, and those on their units."""
 
-    of_precision: tuple[str, ...] = ()
-    of_outliers: tuple[str, ...] = ()
+    lasting: tuple[str, ...] = ()
     of_units: tuple[str, ...] = ()
-
-    @property
-    def lasting(self) -> tuple[str, ...]:
-        """Those that no change of variables cures."""
-        return self.of_precision + self.of_outliers
 
 
 def causes_in(parts: Sequence[PyTree], convert: Callable[[Any], Sequence[PyTree]], dtype: Any) -> Causes:
@@ -53,12 +47,10 @@ def causes_in(parts: Sequence[PyTree], convert: Callable[[Any], Sequence[PyTree]
         return (text.format(", ".join(some[:4]) + ", …" * (len(some) > 4)),) * bool(len(some))
 
     is_rounded = scales.scale < _RESOLVED * np.finfo(dtype).eps * far
-    of_precision = said("the precision of the run hides how {} varies: subtract a typical value", is_rounded)
-    of_outliers = said(
-        "an outlier in {} hides the other values: clip or transform it", reach > _OUTLYING * scales.scale
-    )
+    lasting = said("the precision of the run hides how {} varies: subtract a typical value", is_rounded)
+    lasting += said("an outlier in {} hides the other values: clip or transform it", reach > _OUTLYING * scales.scale)
     of_units = said("the origin is far from the values of {}", far > _UNEVEN * scales.scale)
     of_units += said("the units of {} are far smaller than those of others", _UNEVEN * reach < reach.max())
     if not of_units and not 1 / _UNEVEN < scales.scale.max(initial=0, where=varies) < _UNEVEN:
         of_units = said("the scale of {} is far from 1", varies)
-    return Causes(of_precision, of_outliers, of_units)
+    return Causes(lasting, of_units)

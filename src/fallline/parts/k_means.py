@@ -29,17 +29,14 @@ from jaxtyping import Array, Bool, Float, Int
 
 from ..core import trees
 from ..core.calls import Calls
-from ..core.errors import InputError, check_count, is_traced, warn
+from ..core.errors import InputError, check_count
 from ..core.inputs import as_floats
 from ..core.problem import Problem
 from ..core.setup import check_key
 from ..core.solver import GRADIENT, Solver, State
 from ..core.stopping import StoppingRule
-from .column_causes import causes_in
 
 __all__ = ["KMeans", "Pass", "assign", "k_means_plus_plus", "lloyd", "evaluate_centers"]
-
-_LOOKED_AT = 1000  # rows, for whether rounding to the run's precision has hidden a column
 
 
 class KMeans(Problem):
@@ -59,9 +56,6 @@ class KMeans(Problem):
 
     def __init__(self, data: Any):
         self.data = _points("data", data)
-        if not is_traced(self.data) and (given := np.asarray(data)[:_LOOKED_AT]).itemsize > self.data.itemsize:
-            for cause in causes_in([given], list, self.data.dtype).of_precision:
-                warn(f"data: {cause}")
 
     def squared_distances(self, x: Float[Array, "k d"]) -> Float[Array, "n k"]:
         """‖xᵢ − θⱼ‖², in at least float32: one pass over the data."""
