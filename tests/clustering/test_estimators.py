@@ -82,3 +82,32 @@ def test_bad_input(model, message):
         model.fit(RNG.standard_normal((60, 3)), np.arange(60) % 3)
     with pytest.raises(InputError, match="y: got no label"):
         TransductiveFewShot().fit(np.eye(3), [-1, -1, -1])
+
+
+def test_the_mark_of_a_missing_label_is_no_class_among_names():
+    points = np.random.default_rng(0).normal(size=(20, 3))
+    assert TransductiveFewShot().fit(points, ["a", "b"] + [-1] * 18).classes_.tolist() == ["a", "b"]
+
+
+@pytest.mark.slow
+def test_power_k_means_takes_the_place_of_k_means_in_a_search_over_a_pipeline():
+    from sklearn.model_selection import GridSearchCV
+    from sklearn.pipeline import make_pipeline
+
+    points = np.random.default_rng(0).normal(size=(20, 3))
+    pipeline = make_pipeline(PowerKMeans()).set_output(transform="pandas")
+    search = GridSearchCV(pipeline, {"powerkmeans__n_clusters": [2]}, cv=2).fit(points)
+    assert search.transform(points).columns.tolist() == ["powerkmeans0", "powerkmeans1"]
+    assert search.score(points) == pytest.approx(-search.best_estimator_[-1].inertia_)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("make", [lambda **k: PowerKMeans(2, **k), TransductiveFewShot, SimpleBinaryClassifier])
+def test_a_column_that_hides_the_others_is_named_or_standardized(make):
+    truth, noise = np.arange(60) % 2, np.random.default_rng(0).normal(size=(60, 3))
+    points = np.column_stack([2000 + 20 * truth + noise[:, 0], 20 * truth + noise[:, 1], 1e6 * noise[:, 2]])
+    labels = np.where(np.arange(60) < 20, truth, -1) if make is TransductiveFewShot else truth
+    with pytest.warns(UserWarning, match="column 2 varies far more.*standardize=True"):
+        make().fit(points, labels)
+    predicted = make(standardize=True).fit(points, labels).predict(points)
+    assert max(np.mean(predicted == truth), np.mean(predicted != truth)) > 0.9

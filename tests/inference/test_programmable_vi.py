@@ -204,9 +204,11 @@ def test_fit_finds_the_conjugate_posterior_resumes_and_compiles_once(tmp_path):
     assert np.isfinite(list(lost.params.values())).all()
 
 
-def test_the_printed_fit_says_when_large_units_keep_it_from_arriving():
-    assert "still moving" not in str(fit(level, level_guide, Y))
-    assert "still moving: that quarter made 25%" in str(fit(level, level_guide, 1e6 * Y))
+def test_the_printed_fit_says_when_large_units_keep_a_given_solver_from_arriving():
+    adam = optimizer(optax.adam, learning_rate=0.01)
+    assert "still moving" not in str(fit(level, level_guide, Y, solver=adam))
+    short = fit(level, level_guide, 1e6 * Y, solver=adam)
+    assert "still moving: that quarter made 25%" in str(short) and "success: False" in str(short)
 
 
 def test_rows_that_depend_on_each_other_are_refused_where_they_would_be_treated_apart():

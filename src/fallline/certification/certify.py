@@ -35,6 +35,7 @@ from ..core import inputs, trees
 from ..core.calls import Calls
 from ..core.certificate import Certificate, Verdict
 from ..core.constrained import Constrained
+from ..core.debugging import allows_nonfinite
 from ..core.errors import InputError, check_count, check_fraction, check_positive, guard, is_traced
 from ..core.host_calls import host_errors
 from ..core.prepared import Prepared, prepare_problem
@@ -92,6 +93,7 @@ def full_precision() -> Any:
     return jax.default_matmul_precision("highest")
 
 
+@allows_nonfinite
 def certify(
     problem: Problem | Callable[..., Any],
     x: PyTree,

@@ -52,7 +52,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     finally:
         warnings.formatwarning = shown
     try:
-        sys.stdout.flush()
+        if sys.stdout is not None:  # None without a console
+            sys.stdout.flush()
     except BrokenPipeError:  # nobody reads our output any more; without this Python would report it at exit
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     return code

@@ -1,4 +1,8 @@
-"""Methods of this room as estimators of scikit-learn."""
+"""Methods of this room as estimators of scikit-learn.
+
+All compare points by distances or angles, so the units of the columns matter. With `standardize=True` they center and
+scale each column inside; without it they warn where one column hides the others.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ import numpy as np
 from jaxtyping import Bool, Float
 from scipy.spatial.distance import cdist
 from scipy.special import softmax
-from sklearn.base import BaseEstimator, ClassifierMixin, ClusterMixin, TransformerMixin
+from sklearn.base import BaseEstimator, ClassifierMixin, ClassNamePrefixFeaturesOutMixin, ClusterMixin, TransformerMixin
 from sklearn.cluster import KMeans as Lloyd
 from sklearn.neighbors import NearestNeighbors
 from sklearn.utils.class_weight import compute_class_weight
@@ -19,16 +23,18 @@ from sklearn.utils.validation import check_array, check_is_fitted, check_random_
 from ..core import loop
 from ..core.errors import InputError, check_count, check_flag
 from ..parts.k_means import KMeans, k_means_plus_plus
+from ..parts.scaling import ColumnScales, column_scales, warn_if_unscaled
 from .power_k_means import power_k_means
 from .simple_binary_classification import Level, count, scored
 from .transductive_few_shot import transductive_few_shot
 
 __all__ = ["PowerKMeans", "SimpleBinaryClassifier", "TransductiveFewShot"]
 
+_MISSING = (-1, "-1", "-1.0", b"-1")  # NumPy turns the number into text where other labels are text
 _MOST_LEVELS = 48  # a pattern and the number of its set are one whole number of 64 bits
 
 
-class SimpleBinaryClassifier(ClassifierMixin, TransformerMixin, BaseEstimator):
+class SimpleBinaryClassifier(ClassNamePrefixFeaturesOutMixin, ClassifierMixin, TransformerMixin, BaseEstimator):
     """An estimator for scikit-learn. `simple_binary_classification` says what the arguments are.
 
     After `fit`: `classes_`; `levels_`, the counts of each stage. `transform` gives the scores r̃ of shape (n, classes),
@@ -44,9 +50,15 @@ class SimpleBinaryClassifier(ClassifierMixin, TransformerMixin, BaseEstimator):
         class_weight: Any = None,
         stages: int = 1,
         random_state: Any = 0,
+        standardize: bool = False,
     ):
         self.measurements, self.levels, self.offsets = measurements, levels, offsets
         self.class_weight, self.stages, self.random_state = class_weight, stages, random_state
+        self.standardize = standardize
+
+    @property
+    def _n_features_out(self) -> int:
+        return len(self.classes_)
 
     def fit(self, X: Any, y: Any) -> SimpleBinaryClassifier:
         """Count the patterns of the training points `X`, of shape (n, d), with labels `y`."""
@@ -58,6 +70,7 @@ class SimpleBinaryClassifier(ClassifierMixin, TransformerMixin, BaseEstimator):
         self._learn_classes(y)
         if np.all(points == points[0]):
             raise InputError("X", "points that are all equal", "points that differ")
+        points = _learn_scales(self, X, points)
         self.projections_, self.levels_ = [], []
         for _ in range(self.stages):
             self.projections_.append(self._projection(points, draw))
@@ -85,7 +98,7 @@ class SimpleBinaryClassifier(ClassifierMixin, TransformerMixin, BaseEstimator):
         check_is_fitted(self, "levels_")
         if not self.projections_:
             raise InputError("X", "points for a classifier of bits", "its own bits: `predict_bits`")
-        points: Any = validate_data(self, X, reset=False, dtype=np.float64)
+        points: Any = _points(self, X)
         for projection, levels in zip(self.projections_, self.levels_, strict=True):
             points = scored(_bits(points, *projection), levels)
         return points
@@ -163,17 +176,29 @@ def _as_bits(bits: Any) -> Bool[np.ndarray, "n m"]:
     return found > 0
 
 
-class PowerKMeans(TransformerMixin, ClusterMixin, BaseEstimator):
+class PowerKMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixin, BaseEstimator):
     """Power k-means from seeds of k-means++, then Lloyd's algorithm. `power_k_means` says what `s0` and `eta` are.
 
-    After `fit`, as with scikit-learn's `KMeans`: `cluster_centers_`, `labels_`, `inertia_`, `n_iter_`.
+    After `fit`, as with scikit-learn's `KMeans`: `cluster_centers_`, `labels_`, `inertia_`, `n_iter_`. With
+    `standardize` the centers are in the units of `X`, and inertia and distances in the standardized ones.
     """
 
     def __init__(
-        self, n_clusters: int = 8, *, s0: float = -1.0, eta: float = 1.05, max_iter: int = 1000, random_state: Any = 0
+        self,
+        n_clusters: int = 8,
+        *,
+        s0: float = -1.0,
+        eta: float = 1.05,
+        max_iter: int = 1000,
+        random_state: Any = 0,
+        standardize: bool = False,
     ):
         self.n_clusters, self.s0, self.eta = n_clusters, s0, eta
-        self.max_iter, self.random_state = max_iter, random_state
+        self.max_iter, self.random_state, self.standardize = max_iter, random_state, standardize
+
+    @property
+    def _n_features_out(self) -> int:
+        return len(self.cluster_centers_)
 
     def fit(self, X: Any, y: Any = None) -> PowerKMeans:
         """Find `n_clusters` centers of the points `X`, of shape (n, d)."""
@@ -183,6 +208,7 @@ class PowerKMeans(TransformerMixin, ClusterMixin, BaseEstimator):
         points: Any = validate_data(self, X, dtype=np.float64)
         if self.n_clusters > len(points):
             raise InputError("n_clusters", self.n_clusters, f"at most the number of points, n_samples={len(points)}")
+        points = _learn_scales(self, X, points)
         middle = points.mean(axis=0)
         spread = np.max(np.abs(points - middle)) or 1.0
         near = _in_precision((points - middle) / spread)
@@ -191,25 +217,32 @@ class PowerKMeans(TransformerMixin, ClusterMixin, BaseEstimator):
         centers = np.asarray(found.x, np.float64) * spread + middle
         self._lloyd = Lloyd(self.n_clusters, init=centers, max_iter=self.max_iter).fit(points)
         self.cluster_centers_, self.labels_ = self._lloyd.cluster_centers_, self._lloyd.labels_
+        if self.scales_ is not None:
+            self.cluster_centers_ = self.scales_.restore(self.cluster_centers_)
         self.inertia_, self.n_iter_ = self._lloyd.inertia_, int(found.status.step) + self._lloyd.n_iter_
         return self
 
     def predict(self, X: Any) -> Any:
         """The nearest center of each row of `X`."""
         check_is_fitted(self)
-        return self._lloyd.predict(validate_data(self, X, reset=False, dtype=np.float64))
+        return self._lloyd.predict(_points(self, X))
 
     def transform(self, X: Any) -> Float[np.ndarray, "n k"]:
         """The distances of each row of `X` from the centers."""
         check_is_fitted(self)
-        return self._lloyd.transform(validate_data(self, X, reset=False, dtype=np.float64))
+        return cdist(_points(self, X), self._lloyd.cluster_centers_)
+
+    def score(self, X: Any, y: Any = None) -> float:
+        """Minus the sum of the squared distances of the rows of `X` from their nearest centers."""
+        check_is_fitted(self)
+        return float(self._lloyd.score(_points(self, X)))
 
 
 class TransductiveFewShot(ClassifierMixin, BaseEstimator):
     """Labels for all points from a few of them. `transductive_few_shot` says what the arguments are.
 
-    −1 marks a missing label, as in `LabelSpreading`. After `fit`: `classes_`; `transduction_`, the label of each point,
-    and `label_distributions_`, how sure, of shape (n, classes).
+    −1 marks a missing label, as in `LabelSpreading`, also as text among names. After `fit`: `classes_`;
+    `transduction_`, the label of each point, and `label_distributions_`, how sure, of shape (n, classes).
     """
 
     def __init__(
@@ -221,15 +254,18 @@ class TransductiveFewShot(ClassifierMixin, BaseEstimator):
         center: Any = None,
         directions: bool = True,
         corrected: bool = False,
+        standardize: bool = False,
     ):
         self.prototypes, self.smoothness, self.neighbors = prototypes, smoothness, neighbors
         self.center, self.directions, self.corrected = center, directions, corrected
+        self.standardize = standardize
 
     def fit(self, X: Any, y: Any) -> TransductiveFewShot:
         """Label all points `X`, of shape (n, d), of which some have a label in `y`, and the others −1."""
         checked: Any = validate_data(self, X, y, dtype=np.float64, ensure_min_samples=2)
         points, y = checked
-        known = np.array([label != -1 for label in y.tolist()])
+        known = np.array([label not in _MISSING for label in y.tolist()])
+        points = _learn_scales(self, X, points)
         if not known.any():
             raise InputError("y", "no label", "a labeled point of each class, and −1 for the others")
         check_classes(y[known])
@@ -240,8 +276,11 @@ class TransductiveFewShot(ClassifierMixin, BaseEstimator):
         self._middle: Any = check_array(center, ensure_2d=False, dtype="float64", input_name="center")
         if self._middle.shape != points.shape[1:]:
             raise InputError("center", self.center, f"{points.shape[1]} numbers")
+        if self.center is not None and self.scales_ is not None:
+            self._middle = self.scales_.standardize(self._middle)
         self._spread = np.sqrt(np.mean(np.sum((points - self._middle) ** 2, axis=1))) or 1.0
         compared, options = self._compared(points), self.get_params()
+        del options["standardize"]
         options["center"] = np.zeros(points.shape[1], np.float32)
         result = transductive_few_shot(_in_precision(compared), labels, len(self.classes_), **options)
         self.transduction_ = self.classes_[np.asarray(result.labels)]
@@ -259,7 +298,7 @@ class TransductiveFewShot(ClassifierMixin, BaseEstimator):
     def predict_proba(self, X: Any) -> Float[np.ndarray, "n classes"]:
         """How sure each class is for new points: one more update, with the nearest points of the training data."""
         check_is_fitted(self)
-        compared = self._compared(validate_data(self, X, reset=False, dtype=np.float64)) + self._shift
+        compared = self._compared(_points(self, X)) + self._shift
         costs = cdist(compared, self._prototypes, "sqeuclidean")
         if self.prototypes != "means":
             costs = -np.exp(-costs / self._width)
@@ -278,6 +317,24 @@ class TransductiveFewShot(ClassifierMixin, BaseEstimator):
             return moved / self._spread
         norms = np.linalg.norm(moved, axis=1, keepdims=True)
         return moved / np.where(norms > 0, norms, 1)
+
+
+def _learn_scales(estimator: Any, X: Any, points: Float[np.ndarray, "n d"]) -> Float[np.ndarray, "n d"]:
+    """Set an estimator's `scales_`, None unless it standardizes. Returns the training points as it compares them."""
+    check_flag("standardize", estimator.standardize)
+    if not estimator.standardize:
+        estimator.scales_ = None
+        warn_if_unscaled("X", X if hasattr(X, "columns") else points)
+        return points
+    estimator.scales_ = column_scales(points)
+    return estimator.scales_.standardize(points)
+
+
+def _points(estimator: Any, X: Any) -> Any:
+    """New points as a fitted estimator compares them."""
+    points = validate_data(estimator, X, reset=False, dtype=np.float64)
+    scales: ColumnScales | None = getattr(estimator, "scales_", None)  # one that an earlier version pickled has none
+    return points if scales is None else scales.standardize(points)
 
 
 def check_classes(y: Any) -> None:

@@ -77,18 +77,19 @@ def declared(transformation: Any) -> frozenset[str]:
     the transformations that they contain are searched.
     """
     found: set[str] = set()
-    seen: set[int] = set()
+    seen: dict[int, Any] = {}  # holds the objects too, so that no id is used again
     queue: list[Any] = [transformation]
     while queue:
         item = queue.pop()
         if id(item) in seen:
             continue
-        seen.add(id(item))
+        seen[id(item)] = item
         if isinstance(item, types.FunctionType):
             names = list(inspect.signature(item).parameters)
             if names[1:2] == ["state"]:
                 found |= EXTRA_ARGUMENTS.keys() & {name for name in names if _keyword_only(item, name)}
             queue += [cell.cell_contents for cell in item.__closure__ or () if _filled(cell)]
+            queue += _injected(item)
         elif isinstance(item, types.MethodType):
             queue += [item.__func__, *vars(item.__self__).values()] if hasattr(item.__self__, "__dict__") else []
         elif isinstance(item, functools.partial):
@@ -98,10 +99,20 @@ def declared(transformation: Any) -> frozenset[str]:
         elif isinstance(item, tuple | list):
             queue += list(item)
         elif callable(getattr(item, "update", None)) and callable(getattr(item, "init", None)):
-            queue.append(item.update)
+            queue += [item.update, item.init]
         elif hasattr(item, "__wrapped__"):
             queue.append(item.__wrapped__)
     return frozenset(found)
+
+
+def _injected(fn: types.FunctionType) -> list[Any]:
+    """The transformation that an update of `optax.inject_hyperparams` builds in each step; none for other functions."""
+    cells = zip(fn.__code__.co_freevars, fn.__closure__ or (), strict=True)
+    known = {name: cell.cell_contents for name, cell in cells if _filled(cell)}
+    if not {"inner_factory", "other_hps", "numeric_hps", "sched_hps"} <= known.keys():
+        return []
+    scheduled = {name: schedule(schedule.init()) for name, schedule in known["sched_hps"].items()}
+    return [known["inner_factory"](**known["other_hps"], **known["numeric_hps"], **scheduled)]
 
 
 def _keyword_only(fn: types.FunctionType, name: str) -> bool:

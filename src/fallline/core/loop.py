@@ -37,6 +37,7 @@ from .chunk import (
     measure,
     state_measures,
 )
+from .debugging import allows_nonfinite, debug
 from .errors import InputError, check_flag
 from .history import History
 from .host_calls import host_errors
@@ -60,6 +61,7 @@ __all__ = ["run"]
 _SNAPSHOT_SECONDS = 3.0
 
 
+@allows_nonfinite
 def run(
     problem: Problem | Prepared | Callable[..., Any],
     x0: PyTree,
@@ -223,6 +225,7 @@ class _Run:
             measures, aux, more = self._finish(carry.state)
             account.append(more)
             cause = self._cause(carry, step)
+            debug(self.problem, lambda: self._advance(_to_device(_to_host(carry)), step).state.x)
         ending, test = decode(encode(Ending.STEP_LIMIT) if code <= Ending.RUNNING else code)
         numbers, table = history.table()
         columns = {name: table[:, i] for i, name in enumerate(self.plan.record)}

@@ -13,9 +13,18 @@ import numpy as np
 import optax
 from jaxtyping import Array, PyTree
 
-from . import trees
+from . import optax_protocols, trees
 from .calls import COST, Calls
-from .errors import InputError, check_choice, check_fraction, check_nonnegative, check_positive, is_traced
+from .errors import (
+    FalllineError,
+    InputError,
+    check_choice,
+    check_fraction,
+    check_nonnegative,
+    check_positive,
+    in_one_line,
+    is_traced,
+)
 from .extra_arguments import declared
 from .problem import EmpiricalRisk, Problem
 from .solver import GRADIENT, MINIBATCH, Solver, State, evaluate
@@ -24,9 +33,13 @@ __all__ = ["optimizer"]
 
 
 class OptimizerState(State):
-    """The fields of `State`, and Optax's own state `inner`."""
+    """The fields of `State`, and Optax's own state `inner`.
+
+    `iterate` is Optax's `params` where they are not the method's answer `x`, as for a schedule-free method; else None.
+    """
 
     inner: Any
+    iterate: Any = None
 
 
 class Optimizer(Solver):
@@ -63,6 +76,7 @@ class Optimizer(Solver):
         """Optax's state at `x`."""
         update = self.transformation()
         inner = update.init(x)
+        optax_protocols.check_supported(self.label, inner)
         view = _view(update, inner, x)
         return update.init(view.forward(x)) if view.real else inner
 
@@ -120,8 +134,9 @@ class Optimizer(Solver):
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> OptimizerState:
         inner = self.begin(x)
-        if problem.random:
-            return OptimizerState(x, Calls(), inner, batch_value=jnp.zeros((), trees.real_dtype(x)))
+        iterate = optax_protocols.first_iterate(self.label, inner, x)
+        if problem.random or iterate is not None:
+            return OptimizerState(x, Calls(), inner, iterate, batch_value=jnp.zeros((), trees.real_dtype(x)))
         return OptimizerState(**evaluate(problem, x), calls=GRADIENT, inner=inner)
 
     def may_pause(self, state: OptimizerState) -> bool:
@@ -131,6 +146,9 @@ class Optimizer(Solver):
         return counts and not _searches(state.inner)
 
     def is_paused(self, problem: Problem, state: OptimizerState, *, key: Array | None) -> Array:
+        if state.iterate is not None:
+            after = self.step(problem, state, key=key).iterate
+            return _moves(jax.tree.map(jnp.subtract, after, state.iterate))
         if key is not None and problem.random:
             value, gradient, extra, _ = self._asked_of_rows(problem, state.x, key)
         else:
@@ -139,21 +157,34 @@ class Optimizer(Solver):
         return _moves(gradient) & ~_moves(updates)
 
     def step(self, problem: Problem, state: OptimizerState, *, key: Array | None) -> OptimizerState:
+        params = state.x if state.iterate is None else state.iterate
+        at = optax_protocols.query(params, state.inner)
         if key is not None and problem.random:
-            value, gradient, extra, asked = self._asked_of_rows(problem, state.x, key)
+            value, gradient, extra, asked = self._asked_of_rows(problem, at, key)
 
             def same_rows(x: PyTree) -> Array:
                 return problem.minibatch(x, key)[0]
 
-            x, inner, used = self.move(same_rows, state.x, value, gradient, state.inner, extra)
-            asked += Calls(minibatch=used.gradient + used.value)
-            return OptimizerState(x, state.calls + asked, inner, batch_value=value)
+            params, inner, used = self.move(same_rows, params, value, gradient, state.inner, extra)
+            asked += Calls(minibatch=used.gradient + used.value + _HVP * used.hvp)
+            return _after(state, params, inner, asked, value)
+        if state.iterate is not None:
+            (value, gradient), (extra, asked) = problem.value_and_gradient(at), self._asked(problem, at, key)
+            params, inner, used = self.move(problem.value, params, value, gradient, state.inner, extra)
+            return _after(state, params, inner, GRADIENT + asked + used, value)
         assert state.value is not None
         extra, before = self._asked(problem, state.x, key)
         x, inner, used = self.move(problem.value, state.x, state.value, state.gradient, state.inner, extra)
         value, gradient, asked = _value_and_gradient(self.transformation(), problem, x, inner, state)
         calls = state.calls + before + used + asked
         return OptimizerState(x, calls, inner, value=value, gradient=gradient, gradient_norm=trees.norm(gradient))
+
+
+def _after(state: OptimizerState, params: PyTree, inner: Any, calls: Calls, value: Array) -> OptimizerState:
+    """The state after a step that began with this `value` and leaves its new point unmeasured."""
+    if state.iterate is None:
+        return OptimizerState(params, state.calls + calls, inner, batch_value=value)
+    return OptimizerState(optax_protocols.answer(params, inner), state.calls + calls, inner, params, batch_value=value)
 
 
 def _moves(tree: PyTree) -> Array:
@@ -176,8 +207,8 @@ def _apply(
 ) -> tuple[PyTree, Any, Calls]:
     """One update of the point, Optax's new state, and the oracle calls of a line search in `update`."""
     view = _view(update, inner, x)
-    point, updates, inner = _updates(update, objective, x, value, gradient, inner, given)
-    used = sum((_search_calls(search) for search in _searches(inner)), start=Calls())
+    point, updates, inner, used = _updates(update, objective, x, value, gradient, inner, given)
+    used = sum((_search_calls(search) for search in _searches(inner)), start=used)
     return view.backward(optax.apply_updates(point, updates)), inner, used
 
 
@@ -189,8 +220,8 @@ def _updates(
     gradient: PyTree,
     inner: Any,
     given: Mapping[str, Any],
-) -> tuple[PyTree, PyTree, Any]:
-    """The point in the form that `update` takes, the updates that it returns, and its new state."""
+) -> tuple[PyTree, PyTree, Any, Calls]:
+    """The point in the form that `update` takes, its updates, its new state, and its calls outside a line search."""
     view = _view(update, inner, x)
     point, slope = view.forward(x), view.forward(gradient)
 
@@ -202,8 +233,19 @@ def _updates(
     search = {"value": value, "grad": slope, "value_fn": value_fn}
     accepted = _search_arguments(update)
     search = {k: v for k, v in search.items() if k in accepted}
-    updates, inner = update.update(slope, inner, point, **search, **given)
-    return point, updates, inner
+    callbacks = optax_protocols.Callbacks(value_fn, inner)
+    try:
+        updates, inner = update.update(slope, inner, point, **search, **callbacks.arguments, **given)
+    except (TypeError, ValueError, AttributeError, LookupError, AssertionError) as error:
+        if isinstance(error, FalllineError) or "Reverse-mode differentiation" in str(error):
+            raise
+        expected = "one that takes this point, and no arguments but those of a line search and of `EXTRA_ARGUMENTS`"
+        raise InputError("solver", f"an optimizer whose update fails with {in_one_line(error)}", expected) from error
+    if [jnp.shape(a) for a in jax.tree.leaves(updates)] != [jnp.shape(a) for a in jax.tree.leaves(point)]:
+        raise InputError(
+            "solver", f"an optimizer whose updates are {trees.describe(updates)}", "updates like the point"
+        )
+    return point, updates, inner, callbacks.calls(inner)
 
 
 def _value_and_gradient(
@@ -226,8 +268,7 @@ _SEARCHES = (optax.ScaleByZoomLinesearchState, optax.ScaleByBacktrackingLinesear
 
 def _searches(inner: Any) -> list[Any]:
     """The states of Optax's line searches in a transformation's state."""
-    found = jax.tree.leaves(inner, is_leaf=lambda s: isinstance(s, _SEARCHES))
-    return [s for s in found if isinstance(s, _SEARCHES)]
+    return optax_protocols.states(inner, _SEARCHES)
 
 
 def _search_calls(search: Any) -> Calls:
@@ -290,7 +331,9 @@ def optimizer(factory: Callable | optax.GradientTransformation, /, **options: An
       A ready-made transformation has fixed numbers, and another one always compiles again.
     - `options`: keyword arguments of the factory.
 
-    **Returns:** a solver that needs the oracle `gradient`.
+    **Returns:** a solver that needs the oracle `gradient`. Its point is the one that the method means as its answer:
+    the slow weights of `lookahead`, the average of a schedule-free method, the last outer point of `sam`. A run refuses
+    `dpsgd`, and an update that needs arguments which it cannot supply.
 
     **Raises:** `InputError` for an option that the factory does not have, or a learning rate that is
     not positive.

@@ -77,6 +77,15 @@ def check_progress(show: Any) -> None:
         raise InputError("progress", repr(show), 'True, False or "auto"')
 
 
+def _is_open() -> bool:
+    """Whether there is a stderr; a program without a console has None."""
+    return sys.stderr is not None and not getattr(sys.stderr, "closed", False)
+
+
+def _is_terminal() -> bool:
+    return _is_open() and hasattr(sys.stderr, "isatty") and sys.stderr.isatty()
+
+
 class Bar:
     """A progress bar on stderr. It appears after one second; with "auto" only in a terminal."""
 
@@ -84,7 +93,7 @@ class Bar:
         self._label, self._steps = label, steps
         self._bar: Any = None
         self._task: Any = None
-        self._wanted = sys.stderr.isatty() if isinstance(show, str) else bool(show)
+        self._wanted = _is_terminal() if isinstance(show, str) else bool(show) and _is_open()
         self._start = time.perf_counter()
 
     def update(self, step: int, words: str) -> None:

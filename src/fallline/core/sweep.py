@@ -29,6 +29,7 @@ from jaxtyping import Array, PyTree
 from . import inputs, pacing, trees
 from .calls import Calls, exact
 from .chunk import Carry, Outcome, Plan, Settings, settle, start, take_step
+from .debugging import allows_nonfinite
 from .errors import InputError
 from .history import MOST_RECORDS, History
 from .host_calls import host_errors
@@ -73,6 +74,7 @@ class Sweep(Solution):
     __repr__ = Solution.__repr__
 
 
+@allows_nonfinite
 def sweep(
     problem: Problem | Callable[..., Any],
     x0: PyTree | Callable[[Array], PyTree],

@@ -105,6 +105,7 @@ class Fit:
 
 
 @np.errstate(over="ignore")  # some starts lead to infinity
+@allows_nonfinite
 def fit(formula: Formula, data: Data, given: Point, bounds: Bounds, *, progress: bool | str = "auto") -> Fit | None:
     """Fit the parameters in `bounds` from many starts. Those in `given` start there only.
 

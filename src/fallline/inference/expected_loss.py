@@ -31,13 +31,18 @@ class Traced(eqx.Module):
 
     program: Program = eqx.field(static=True)
     consts: list[Any]
+    missing: list[Any]  # for each constant None, or where it is NaN: a run refuses NaN, which a model may mask
 
     def __init__(self, fn: Callable[..., Any], *args: Any, written: PyTree):
-        self.program, self.consts = trace(fn, *args, owner=Traced, static=written)
+        self.program, consts = trace(fn, *args, owner=Traced, static=written)
+        has_nan = [trees.is_floating(a) and not is_traced(a) and bool(np.isnan(a).any()) for a in consts]
+        self.missing = [np.isnan(a) if has else None for a, has in zip(consts, has_nan, strict=True)]
+        self.consts = [a if at is None else np.where(at, 0, a) for a, at in zip(consts, self.missing, strict=True)]
 
     @jax.jit
     def __call__(self, *args: Any) -> Any:
-        return self.program(self.consts, *args)
+        pairs = zip(self.consts, self.missing, strict=True)
+        return self.program([a if at is None else jnp.where(at, jnp.nan, a) for a, at in pairs], *args)
 
 
 class ExpectedLoss(Problem):

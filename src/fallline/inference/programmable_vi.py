@@ -48,19 +48,24 @@ import optax
 from jaxtyping import Array
 
 from ..core import inputs, trees
+from ..core.debugging import allows_nonfinite
 from ..core.errors import FalllineError, InputError, RunError, check_count, in_one_line
 from ..core.optimizer import optimizer
+from ..core.result import Quality, Result
 from ..core.setup import check_key
 from ..core.solution import Solution
 from ..core.solver import Solver
+from ..core.status import Ending, Status
 from .choices import Run, Strategy, as_strategies, load_numpyro
 from .expected_loss import ExpectedLoss, Traced, check_options, descend, last_quarter
 from .objectives import Program, coupled_sites, elbo, iwelbo, resample
+from .refinement import Refinement
 from .surrogate_program import expectation, mapped, plates_with_choices
 
 __all__ = ["VariationalFit", "fit"]
 
 _TRIALS = 64  # of the test that the rows of a plate are independent
+_STEPS_PER_NEWTON_STEP = 6  # so that the step limit bounds both parts of the default training
 
 
 @dataclasses.dataclass(frozen=True)
@@ -123,17 +128,50 @@ class _Programs:
 
 
 @dataclasses.dataclass(frozen=True, repr=False)
-class VariationalFit:
+class VariationalFit(Result):
     """What `fit` found.
 
     **Fields:** `params`, the parameters by name, as NumPyro's `Predictive` takes them; `run`, the `Solution` of the
     training. Its `value` is minus the objective, always estimated with the same noise, and its `x` has the parameters
-    without their constraints.
+    without their constraints. It is a `Result` whose `x` is `params`: a `success` if a Newton step from there gains
+    next to nothing or, with other objectives than `elbo` and `iwelbo`, if the parameters have come to rest.
     """
 
     params: dict[str, Any]
     run: Solution
     _programs: _Programs
+    _gain: Callable[[], float] | None = None  # that a further step would bring, if it matters; else 0
+
+    @property
+    def x(self) -> dict[str, Any]:
+        """The parameters."""
+        return self.params
+
+    @property
+    def status(self) -> Status:
+        """How the training ended."""
+        return self.run.status
+
+    @property
+    def success(self) -> bool:
+        """Whether there is no warning."""
+        return not self.warnings
+
+    @functools.cached_property
+    def warnings(self) -> tuple[str, ...]:
+        """Reasons to doubt that the parameters are at an optimum."""
+        if self.status.ending in (Ending.DIVERGED, Ending.INTERRUPTED):
+            return (f"the training ended early: {self.status}",)
+        if self._gain is None:
+            return tuple(last_quarter(self.run)[1:]) if self.run.steps else ("no step was taken",)
+        advice = "use the default solver, or center and scale the data"
+        return (f"not at an optimum: one more step gains {gain:.3g}; {advice}",) if (gain := self._gain()) else ()
+
+    @property
+    def quality(self) -> Quality:
+        """The objective beside that at the start, which is NaN if it was not recorded."""
+        first, last = -float(self.run.history.get("value", [math.nan])[0]), -float(self.run.value)
+        return Quality("objective", last, first, "at the start", higher_is_better=True)
 
     def estimate(
         self, samples: int = 1000, *, objective: Program | None = None, data: Any = None, key: Any = 1
@@ -181,17 +219,22 @@ class VariationalFit:
 
         key = check_key(key, "a guide")
         found = programs.traced(many, self.params, key)(self.params, key)
-        if not all(np.isfinite(a).all() for a in jax.tree.leaves(found)):
+        if not _is_finite(found):
+            inputs.check_finite("data", programs.data)
             raise RunError("a result is not finite: check that the model allows the data and all that the guide draws")
         return found
 
     def __repr__(self) -> str:
-        first, last = -float(self.run.history.get("value", [math.nan])[0]), -float(self.run.value)
+        first, last = self.quality.baseline, self.quality.value
         start = "" if math.isnan(first) else f", from {first:.5g}"
-        lines = [str(self.run.status), f"objective about {last:.5g}{start}", *last_quarter(self.run)]
-        return "\n".join([*lines, f"parameters: {', '.join(self.params)}"])
+        lines = [str(self.run.status), f"objective about {last:.5g}{start}"]
+        lines += last_quarter(self.run)[: 1 if self.success else 2]
+        return self.summary(*lines, f"parameters: {', '.join(self.params)}")
+
+    __str__ = __repr__
 
 
+@allows_nonfinite
 def fit(
     model: Program,
     guide: Program,
@@ -216,16 +259,16 @@ def fit(
     - `objective`: `elbo()` by default; `iwelbo`, `p_wake`, `q_wake`, or a function `objective(model, guide, *data)` in
       the words of `fallline.inference.objectives`.
     - `samples`: the number of independent estimates that a step averages.
-    - `solver`: one for minibatches; by default `optimizer(optax.adam, learning_rate=0.01)`.
+    - `solver`: one for minibatches; by default `optimizer(optax.adam, learning_rate=0.01)`. Where that leaves `elbo`
+      or `iwelbo` short of its optimum, as with data in large or small units, Newton steps finish the default's work.
     - `steps`: the step limit; `key`: of `jax.random`, or a seed.
     - `options`: `stop`, `record`, `every` (50 by default), `callback`, `checkpoint`, `progress`, as for `minimize`.
 
-    **Returns:** a `VariationalFit`. Nobody knows the exact gradient, so the run ends at its step limit: print it
-    to see whether it has come to rest. A default step moves a parameter by about 0.01, which suits data in units near
-    1. A run that diverges warns, and holds the last finite parameters.
+    **Returns:** a `VariationalFit`. Nobody knows the exact gradient, so the run ends at its step limit: ask for
+    `success`, or print it. A run that diverges warns, and holds the last finite parameters.
 
     **Raises:** `InputError` before the training is compiled: as `expectation`, for sites of guide and model that do not
-    match, for data that are not finite, for programs without parameters, and if NumPyro is not installed. Also for a
+    match, for data that are not finite and not masked, for programs without parameters, and without NumPyro. Also for a
     plate whose rows are seen to depend on each other, unless all its draws are reparametrized and have no weights.
     """
     objective = elbo() if objective is None else objective
@@ -254,9 +297,31 @@ def fit(
     def loss(x: dict[str, Any], key: Array) -> Array:
         return -jnp.mean(jax.vmap(functools.partial(programs.estimate, params(x)))(jax.random.split(key, int(samples))))
 
-    solver = optimizer(optax.adam, learning_rate=0.01) if solver is None else solver
-    run = descend(ExpectedLoss(programs.traced(loss, x, of_value), of_value, x), x, solver, steps, of_steps, **options)
-    return VariationalFit(params(run.x), run, programs)
+    problem = ExpectedLoss(programs.traced(loss, x, of_value), of_value, x)
+    if not _is_finite(programs.data) and not _is_finite(problem.minibatch(x, of_value)):
+        inputs.check_finite("data", programs.data)
+    adam = optimizer(optax.adam, learning_rate=0.01)
+    run = descend(problem, x, adam if solver is None else solver, steps, of_steps, **options)
+    if not _is_bound(objective):
+        return VariationalFit(params(run.x), run, programs)
+    newton, known = Refinement(problem, run.x, of_start), None
+    if solver is None and run.status.ending is Ending.STEP_LIMIT:
+        known = newton.finish(steps // _STEPS_PER_NEWTON_STEP, options.get("progress", "auto"))
+        if newton.steps:
+            run = dataclasses.replace(
+                run, x=newton.x, measures=problem.measure(newton.x), calls=run.calls + newton.calls
+            )
+
+    def gain() -> float:
+        found = newton.propose()[1] if known is None else known
+        return found if found > newton.tolerance else 0.0
+
+    return VariationalFit(params(run.x), run, programs, gain)
+
+
+def _is_bound(objective: Program) -> bool:
+    """Whether an objective is `elbo` or `iwelbo`: a log density whose estimates have the gradient that is followed."""
+    return objective is elbo() or getattr(objective, "func", None) is getattr(iwelbo(), "func", iwelbo)
 
 
 def _check_rows(coupled: Mapping[str, Mapping[str, Array]]) -> None:
@@ -282,10 +347,13 @@ def _as_data(data: Any) -> tuple:
     """The arguments of the programs, with JAX's arrays, which a random minibatch can index."""
     data = jax.tree.map(lambda a: a.to_numpy() if type(a).__name__ == "Series" else a, data)  # columns of a table
     data = tuple(map(inputs.as_arrays, data if type(data) is tuple else (data,)))
-    inputs.check_finite("data", data)
     return jax.tree.map(
         lambda a: jax.device_put(a) if isinstance(a, np.ndarray) and a.dtype.kind in "biuf" else a, data
     )
+
+
+def _is_finite(tree: Any) -> bool:
+    return all(np.isfinite(a).all() for a in jax.tree.leaves(tree) if trees.is_floating(a))
 
 
 def _guarded(run: Callable[[], Any]) -> Any:

@@ -49,12 +49,12 @@ from jaxtyping import Array, Float, PyTree
 
 from ..core import trees
 from ..core.errors import InputError, check_count, check_nonnegative, check_positive
-from ..core.solution import Solution
 from ..core.solver import Solver, State
 from .learnt_graph import LearntGraph
 from .networks import Network, network
-from .rollout import Episodes, EpisodeSolver, train
+from .rollout import Episodes, EpisodeSolver
 from .team import TeamPolicy, TeamProblem
+from .training import Training, train
 
 __all__ = ["bayesian_network_actor_critic", "team_ppo"]
 
@@ -105,7 +105,10 @@ class TeamPPO(EpisodeSolver):
     def step(self, problem: Any, state: TeamState, *, key: Any) -> TeamState:
         playing, drawing = jax.random.split(key)
         played = problem.episodes(state.x, playing, self.episodes, explore=True)
-        alive, seen = played.alive, _seen_by_critic(played)
+        alive, seen = (
+            played.alive,
+            _seen_by_critic(played._replace(observations=state.x.standardized(played.observations))),
+        )
 
         returns = advantages(played.rewards, jnp.zeros_like(played.rewards), problem.discount, 1.0)
         units = state.units + (_units(returns, alive) - state.units) / jnp.minimum(state.steps + 1, 10)
@@ -211,7 +214,7 @@ def bayesian_network_actor_critic(
     every: int = 10,
     key: Array | int = 0,
     **options: Any,
-) -> Solution:
+) -> Training:
     """Train a team of agents that share their reward.
 
     **Arguments:**
@@ -222,7 +225,7 @@ def bayesian_network_actor_critic(
     - `steps`, `every`, `key`, and `options` such as `checkpoint`: as for `minimize`.
 
     **Returns:** a `Solution` whose `x` is a `TeamPolicy`. Its history has `total_reward` and the graph's `density`.
-    The status says "no clear gain" unless the recorded total reward has risen by more than two standard errors.
+    It is a `success` if the total reward has risen by more than two standard errors; else it says "no clear gain".
 
     **Raises:** `InputError` for a graph with a cycle, a discount outside [0, 1), or rewards that are not finite from
     the start. A later reward that is not finite ends the run as diverged, with a policy from before it.
@@ -230,6 +233,9 @@ def bayesian_network_actor_critic(
     **Source:** Chen and Zhang, ICML 2023.
     """
     problem = TeamProblem(environment, discount)
-    policy = TeamPolicy(problem.environment, graph, key=key)
+
+    def policy(standardize: bool) -> TeamPolicy:
+        return TeamPolicy(problem.environment, graph, key=key, standardize=standardize)
+
     solver = team_ppo() if solver is None else solver
     return train(problem, policy, solver, steps=steps, every=every, key=key, **options)

@@ -19,14 +19,15 @@ __all__ = ["Environment", "as_environment"]
 
 _RESET = "a JAX function key -> (observation, state), whose observation is one array"
 _STEP = "a JAX function (key, state, action) -> (observation, state, reward, done)"
+_BASES = ("gymnax.environments.environment", "jaxmarl.environments.multi_agent_env")
 
 
 class Environment(eqx.Module):
     """A simulator, written as two pure JAX functions.
 
     **Arguments:**
-    - `reset`: `key -> (observation, state)`. The state is any pytree. The observation is an array, which policies take
-      as it is: choose units in which its numbers are of a size near 1.
+    - `reset`: `key -> (observation, state)`. The state is any pytree. The observation is an array in any units:
+      `Policy` and `TeamPolicy` standardize it.
     - `step`: `(key, state, action) -> (observation, state, reward, done)`, where the last two are scalars.
     - `actions`: the number of actions to choose from; or a tuple, the shape of an action that is real numbers.
     - `horizon`: the most steps of an episode.
@@ -112,7 +113,8 @@ def as_environment(environment: Any, horizon: int | None = None) -> Environment:
     **Arguments:**
     - `environment`: a name of gymnax, such as `"CartPole-v1"`; a gymnax environment, alone or with its parameters as
       `gymnax.make` returns them; a JaxMARL environment whose agents have observations of one size and the same number
-      of actions (the team gets the mean of their rewards); or an `Environment`.
+      of actions (the team gets the mean of their rewards); or an `Environment`. Wrappers of both libraries act, an
+      environment's own truncation ends an episode, and actions are clipped to gymnax's box.
     - `horizon`: the most steps of an episode; by default the environment's own limit. It takes the place of gymnax's
       limit, also where it is longer. An episode of JaxMARL can only be shortened.
 
@@ -142,27 +144,62 @@ def _named(name: str) -> Any:
     return gymnax.make(name)
 
 
+def _layers(env: Any) -> list[Any]:
+    """The wrappers of an environment from the outside in, and the environment itself."""
+    inner = getattr(env, "__dict__", {}).get("_env")
+    return [env] if inner is None else [env, *_layers(inner)]
+
+
+def _defines(layer: Any, name: str) -> bool:
+    """Whether an object has a method of its own: neither that of the library's base class nor a wrapped object's."""
+    owners = (layer, *(cls for cls in type(layer).__mro__ if cls.__module__ not in _BASES))
+    return any(name in getattr(owner, "__dict__", {}) for owner in owners)
+
+
 def _of_gymnax(env: Any, params: Any, horizon: int | None) -> Environment:
     params = env.default_params if params is None else params
     space = env.action_space(params)
-    return Environment(
-        Partial(_gymnax_reset, env, params),
-        Partial(_gymnax_step, env, params),
-        space.n if hasattr(space, "n") else tuple(space.shape),
-        params.max_steps_in_episode if horizon is None else horizon,
-    )
+    if not hasattr(space, "n") and not hasattr(space, "low"):
+        raise InputError("environment", f"actions in a {type(space).__name__}", "a Discrete or a Box of actions")
+    horizon = params.max_steps_in_episode if horizon is None else horizon
+    check_count("horizon", horizon, 1)
+    longer = params.replace(max_steps_in_episode=horizon) if horizon > params.max_steps_in_episode else params
+    box = None if hasattr(space, "n") else (space.low, space.high)
+    if any(_defines(layer, name) for layer in _layers(env) for name in ("step", "reset")):
+        reset, step = Partial(_wrapped_reset, env, longer), Partial(_wrapped_step, env, longer, box)
+    else:
+        reset, step = Partial(_gymnax_reset, env, params), Partial(_gymnax_step, env, params, longer, box)
+    return Environment(reset, step, space.n if box is None else tuple(space.shape), horizon)
+
+
+def _within(box: Any, action: Array) -> Array:
+    return action if box is None else jnp.clip(action, *box).astype(jnp.result_type(action))
 
 
 def _gymnax_reset(env: Any, params: Any, key: Array) -> Any:
     return env.reset_env(key, params)
 
 
-def _gymnax_step(env: Any, params: Any, key: Array, state: Any, action: Array) -> Any:
-    observation, state, reward, done, _ = env.step_env(key, state, action, params)  # `step` would restart by itself
-    return observation, state, jnp.squeeze(reward), jnp.squeeze(done)
+def _gymnax_step(env: Any, params: Any, longer: Any, box: Any, key: Array, state: Any, action: Array) -> Any:
+    """A step without the restart that `step` would compute each time."""
+    observation, state, reward, done, _ = env.step_env(key, state, _within(box, action), params)
+    truncated = env.is_truncated(state, longer) if hasattr(env, "is_truncated") else False
+    return observation, state, jnp.squeeze(reward), jnp.squeeze(jnp.logical_or(done, truncated))
+
+
+def _wrapped_reset(env: Any, params: Any, key: Array) -> Any:
+    return env.reset(key, params)
+
+
+def _wrapped_step(env: Any, params: Any, box: Any, key: Array, state: Any, action: Array) -> Any:
+    observation, state, reward, *endings, _ = env.step(key, state, _within(box, action), params)
+    return observation, state, jnp.squeeze(reward), jnp.squeeze(functools.reduce(jnp.logical_or, endings))
 
 
 def _of_jaxmarl(env: Any, horizon: Any) -> Environment:
+    for layer in _layers(env):
+        if _defines(layer, "batch_step"):
+            raise InputError("environment", type(layer).__name__, "the environment inside it: it plays its own batches")
     counts = {int(getattr(env.action_space(agent), "n", 0)) for agent in env.agents}
     if len(counts) > 1 or 0 in counts:
         raise InputError("environment", type(env).__name__, "agents with the same number of discrete actions")
@@ -182,12 +219,18 @@ def _jaxmarl_reset(env: Any, key: Array) -> Any:
 
 
 def _jaxmarl_step(env: Any, key: Array, state: Any, action: Array) -> Any:
-    observations, state, rewards, done, _ = env.step_env(key, state, dict(zip(env.agents, action, strict=True)))
+    step = env.step if any(_defines(layer, "step") for layer in _layers(env)) else env.step_env
+    observations, state, rewards, done, _ = step(key, state, dict(zip(env.agents, action, strict=True)))
     return _rows(env, observations), state, jnp.mean(_rows(env, rewards)), done["__all__"]
 
 
 def _jaxmarl_allowed(env: Any, state: Any) -> Array:
+    name = "get_legal_moves" if hasattr(env, "get_legal_moves") else "get_avail_actions"  # the first is Hanabi's
+    for wrapper in _layers(env)[:-1]:
+        if _defines(wrapper, name):
+            break
+        state = getattr(state, "env_state", state)  # a wrapper passes the call on, but not the inner state
     try:
-        return _rows(env, getattr(env, "get_legal_moves", env.get_avail_actions)(state))  # the first is Hanabi's
+        return _rows(env, getattr(env, name)(state))
     except NotImplementedError:
         return jnp.ones((len(env.agents), env.action_space(env.agents[0]).n), bool)

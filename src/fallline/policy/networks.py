@@ -13,9 +13,10 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float
 
-from ..core.errors import InputError, check_count
+from ..core.errors import InputError, check_count, check_flag
 from ..core.setup import check_key
 from .environment import as_environment
+from .units import Units, observation_units
 
 __all__ = ["Network", "Policy", "network"]
 
@@ -48,16 +49,21 @@ class Policy(eqx.Module):
     deviation of Gaussian ones, both in the shape of an action. Any model that does so can take its place.
 
     **Arguments:** `environment`, as for `as_environment`; `hidden`, the widths of the hidden layers (without any the
-    policy is linear); `key`, a key or a seed.
+    policy is linear); `key`, a key or a seed; `standardize`: whether observations that are not of a size near 1 in some
+    episodes with random actions are centered and scaled inside the policy, by its `observation_units`.
 
     **Raises:** `InputError` for widths that are not a tuple of whole numbers above 0.
     """
 
     body: Network
     log_deviation: Array | None
+    observation_units: Units | None = eqx.field(static=True)
 
-    def __init__(self, environment: Any, hidden: tuple[int, ...] = (), *, key: Array | int = 0):
+    def __init__(
+        self, environment: Any, hidden: tuple[int, ...] = (), *, key: Array | int = 0, standardize: bool = True
+    ):
         environment = as_environment(environment)
+        check_flag("standardize", standardize)
         if not isinstance(hidden, tuple):
             raise InputError("hidden", repr(hidden), "a tuple of widths, such as (32, 32)")
         for width in hidden:
@@ -65,9 +71,11 @@ class Policy(eqx.Module):
         sizes = (math.prod(environment.observation_shape), *map(int, hidden), int(np.prod(environment.actions)))
         self.body = network(check_key(key, "a new policy"), sizes)
         self.log_deviation = None if environment.is_discrete else jnp.full(environment.actions, math.log(0.5), float)
+        self.observation_units = observation_units(environment) if standardize else None
 
     def __call__(self, observation: Array) -> Any:
-        out = self.body(jnp.ravel(observation))
+        flat = jnp.ravel(observation)
+        out = self.body(flat if self.observation_units is None else self.observation_units(flat))
         if self.log_deviation is None:
             return out
         return out.reshape(self.log_deviation.shape), jnp.exp(self.log_deviation)

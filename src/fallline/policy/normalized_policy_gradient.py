@@ -51,13 +51,14 @@ import optax
 from jaxtyping import Array, Float, PyTree
 
 from ..core import trees
+from ..core.calls import Calls
 from ..core.errors import InputError, check_choice, check_count, check_flag, check_positive
 from ..core.setup import check_key
-from ..core.solution import Solution
 from ..core.solver import Solver, State
 from ..parts.surrogates import score_surrogate
 from .networks import Policy
-from .rollout import Episodes, EpisodeSolver, PolicyProblem, train
+from .rollout import Episodes, EpisodeSolver, PolicyProblem
+from .training import Training, train
 
 __all__ = ["normalized_policy_gradient", "policy_gradient", "tracked_gradient"]
 
@@ -77,6 +78,7 @@ METHODS = {
     "momentum": _Rule(1, 2 / 3),
     "plain": _Rule(2 / 3, 0, normalizes=False),
 }
+_STEP, _TRIAL_EPISODES = 0.05, 16  # the default length of the first step, and the episodes that measure a gradient
 _SCHEDULES = ("slow", "paper")
 _MOST_OBSERVED = 64  # the baseline's regression costs the cube of this in each step
 _MEMORY, _RIDGE = 0.95, 1e-4  # of that regression: the weight left to the past in each step, and the relative ridge
@@ -162,10 +164,14 @@ def tracked_gradient(learning_rate: float, method: str = "n-pg-igt", schedule: s
 
 
 class PolicyGradientState(State):
-    """A `State` with the `tracked` direction and the baseline's normal equations `(features, features + 1)`."""
+    """A `State` with the `tracked` direction and the baseline's normal equations `(features, features + 1)`.
+
+    `rate` is the step size where it was measured at the start; else None.
+    """
 
     tracked: TrackedState
     moments: Array | None
+    rate: Array | None = None
 
 
 class PolicyGradient(EpisodeSolver):
@@ -181,11 +187,21 @@ class PolicyGradient(EpisodeSolver):
     def init(self, problem: Any, x: PyTree, *, key: Array | None) -> PolicyGradientState:
         size = 4 + 2 * _observed(problem)
         moments = jnp.zeros((size, size + 1), trees.real_dtype(x)) if self.baseline else None
-        tracked: Any = tracked_gradient(self.step_size).init(x)
-        return PolicyGradientState(**self.begun(x), tracked=tracked, moments=moments)
+        tracked: Any = tracked_gradient(_STEP).init(x)
+        fields, rate = self.begun(x), None
+        if self.step_size is None:
+            played = problem.episodes(x, key, _TRIAL_EPISODES)
+            fitted = None if moments is None else normal_equations(problem, played)
+            # The root mean square of single gradients, whose noise sets the length of a step.
+            each = jax.tree.map(lambda a: jnp.moveaxis(a[:, :, None], 1, 0), played)
+            norms = jax.vmap(lambda one: trees.norm(gradient_estimate(problem, one, fitted)(x)))(each)
+            size = trees.norm(norms) / math.sqrt(_TRIAL_EPISODES)
+            moments, rate = fitted, _STEP / jnp.where(size > 0, size, 1)
+            fields["calls"] += Calls(environment_step=jnp.sum(played.alive, dtype=jnp.int32))
+        return PolicyGradientState(**fields, tracked=tracked, moments=moments, rate=rate)
 
     def step(self, problem: Any, state: PolicyGradientState, *, key: Any) -> PolicyGradientState:
-        update: Any = tracked_gradient(self.step_size, self.method, self.schedule)
+        update: Any = tracked_gradient(self.step_size if state.rate is None else state.rate, self.method, self.schedule)
         where, first, second = jax.random.split(key, 3)
         query, moments = update.query(state.tracked, state.x, where), state.moments
         played = [problem.episodes(query.point, first, self.episodes)]
@@ -197,7 +213,7 @@ class PolicyGradient(EpisodeSolver):
         if moments is not None:
             moments = _MEMORY * moments + normal_equations(problem, played[0])
         moved = self.moved(problem, state, optax.apply_updates(state.x, move), *played)
-        return PolicyGradientState(**moved, tracked=tracked, moments=moments)
+        return PolicyGradientState(**moved, tracked=tracked, moments=moments, rate=state.rate)
 
 
 def gradient_estimate(problem: PolicyProblem, episodes: Episodes, moments: Array | None) -> Callable[[PyTree], PyTree]:
@@ -233,14 +249,15 @@ def _observed(problem: PolicyProblem) -> int:
 def _features(problem: PolicyProblem, episodes: Episodes) -> Float[Array, "horizon episodes features"]:
     """γʰ times powers of the time and of the observation, which is squashed so that the baseline is bounded."""
     shape, dtype = episodes.rewards.shape, episodes.rewards.dtype
-    seen = jnp.tanh(episodes.observations.reshape(*shape, -1)[..., : _observed(problem)])
+    observations = episodes.observations if episodes.notes is None else episodes.notes
+    seen = jnp.tanh(observations.reshape(*shape, -1)[..., : _observed(problem)])
     time = jnp.broadcast_to(jnp.linspace(0, 1, shape[0], dtype=dtype)[:, None], shape)
     features = jnp.dstack([*(time**k for k in range(4)), seen, seen**2])
     return (problem.discounts(dtype) * episodes.alive)[..., None] * features
 
 
 def policy_gradient(
-    step_size: float = 0.05,
+    step_size: float | None = None,
     method: str = "n-pg-igt",
     schedule: str = "slow",
     *,
@@ -251,7 +268,8 @@ def policy_gradient(
 
     **Arguments:**
     - `step_size`: the length of the first step. Long steps learn sooner, but can make a policy sure of a poor action.
-      For `"harpg"` and `"plain"` it multiplies the gradient, and must be chosen for the size of the rewards.
+      For `"harpg"` and `"plain"` it multiplies the gradient. By default the first step is about 0.05 long: for
+      those two, 16 episodes at the start measure the gradient.
     - `method`: `"n-pg-igt"`, `"n-harpg"`, `"harpg"`, normalized `"momentum"`, or the `"plain"` policy gradient.
     - `schedule`: steps that shrink like t^(−1/4) (`"slow"`), or as the guarantee asks (`"paper"`).
     - `episodes`: how many are averaged in a gradient. (N)-HARPG plays as many again for its Hessian product.
@@ -261,12 +279,16 @@ def policy_gradient(
 
     **Source:** Fatkhullin, Barakat, Kireeva and He, ICML 2023.
     """
-    check_positive("step_size", step_size)
     check_choice("method", method, METHODS)
+    if step_size is not None:
+        check_positive("step_size", step_size)
+        step_size = 1.0 * step_size
+    elif METHODS[method].normalizes:
+        step_size = _STEP
     check_choice("schedule", schedule, _SCHEDULES)
     check_count("episodes", episodes, 1)
     check_flag("baseline", baseline)
-    return PolicyGradient(int(episodes), 1.0 * step_size, method, schedule, baseline)
+    return PolicyGradient(int(episodes), step_size, method, schedule, baseline)
 
 
 def normalized_policy_gradient(
@@ -279,7 +301,7 @@ def normalized_policy_gradient(
     every: int = 100,
     key: Array | int = 0,
     **options: Any,
-) -> Solution:
+) -> Training:
     """Train a policy in an environment.
 
     **Arguments:**
@@ -292,7 +314,7 @@ def normalized_policy_gradient(
 
     **Returns:** a `Solution` whose `x` is the policy. `history["total_reward"]` is the learning curve, and
     `calls.environment_step` what it took. A run ends at its step limit: no test can tell that a policy is the best.
-    The status says "no clear gain" unless the recorded total reward has risen by more than two standard errors.
+    It is a `success` if the total reward has risen by more than two standard errors; else it says "no clear gain".
 
     **Raises:** `InputError` for a discount outside [0, 1), a policy that does not fit, or rewards that are not finite
     from the start. A later reward that is not finite ends the run as diverged, with a policy from before it.
@@ -300,6 +322,9 @@ def normalized_policy_gradient(
     **Source:** Fatkhullin, Barakat, Kireeva and He, ICML 2023.
     """
     problem = PolicyProblem(environment, discount)
-    policy = Policy(problem.environment, key=key) if policy is None else policy
+
+    def first(standardize: bool) -> Any:
+        return Policy(problem.environment, key=key, standardize=standardize) if policy is None else policy
+
     solver = policy_gradient() if solver is None else solver
-    return train(problem, policy, solver, steps=steps, every=every, key=key, **options)
+    return train(problem, first, solver, steps=steps, every=every, key=key, **options)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import dataclasses
 import math
 from collections.abc import Callable, Mapping
 from typing import Any, ClassVar, NamedTuple
@@ -11,20 +10,18 @@ from typing import Any, ClassVar, NamedTuple
 import equinox as eqx
 import jax
 import jax.numpy as jnp
-import numpy as np
 from jaxtyping import Array, Bool, Float, PyTree
 
-from ..core import loop, trees
+from ..core import trees
 from ..core.calls import COST, Calls, strong
 from ..core.chunk import choose
-from ..core.errors import InputError, check_count, check_fraction, is_traced
+from ..core.errors import InputError, check_count, check_fraction
 from ..core.memory import check_allocation
 from ..core.problem import Problem
-from ..core.solution import Solution
 from ..core.solver import Solver, State
 from .environment import Environment, as_environment, returning, shapes_of
 
-__all__ = ["EpisodeProblem", "EpisodeSolver", "Episodes", "PolicyProblem", "train"]
+__all__ = ["EpisodeProblem", "EpisodeSolver", "Episodes", "PolicyProblem"]
 
 _EVALUATION = 0x6576616C  # the seed of the episodes by which policies are judged
 
@@ -33,7 +30,7 @@ class Episodes(NamedTuple):
     """What happened in several episodes. Every array begins with the axes `(horizon, episodes)`.
 
     `alive` marks the steps before an episode's end; after it the rewards are 0. `notes` is what the policy keeps with
-    each action: for a team, the graph that it acted on.
+    each action: for a team, the graph that it acted on; for a `Policy` that standardizes, what it saw.
     """
 
     observations: Array
@@ -180,10 +177,12 @@ class PolicyProblem(EpisodeProblem):
         environment, (own, world) = self.environment, jax.random.split(key)
         shape, dtype = (environment.horizon, count), trees.real_dtype(eqx.filter(x, eqx.is_inexact_array))
 
+        units = getattr(x if self.rebuild is None else self.rebuild(x), "observation_units", None)
+
         def act(observation: Array, state: Any, noise: Array) -> tuple[Array, None]:
             law = self._law(x, observation)
             action = jnp.argmax(law + noise).astype(jnp.int32) if environment.is_discrete else law[0] + law[1] * noise
-            return action, None
+            return action, None if units is None else units(jnp.ravel(observation))
 
         if environment.is_discrete:
             return roll_out(environment, act, jax.random.gumbel(own, (*shape, environment.actions), dtype), world)
@@ -236,23 +235,3 @@ class EpisodeSolver(Solver):
             "batch_value": jnp.where(is_sound, value, jnp.nan),
             "done": state.done,
         }
-
-
-def train(problem: EpisodeProblem, policy: Any, solver: Solver, **options: Any) -> Solution:
-    """`minimize`, whose status says if nothing was gained. A first policy without a return is an `InputError`."""
-    solution = loop.run(problem, policy, solver, **options)
-    if is_traced(solution.value):
-        return solution
-    total, history = float(solution.measures["total_reward"]), solution.history
-    if not np.isfinite(solution.value):
-        raise InputError("environment", f"rewards that sum to {total} before any training", "finite rewards")
-    if solution.status.cause or not {"total_reward", "uncertainty"} <= history.keys():
-        return solution
-    first = float(history["total_reward"][0])
-    if total - first > 2 * math.hypot(history["uncertainty"][0], solution.measures["uncertainty"]):
-        return solution
-    cause = (
-        f"no clear gain, the total reward went from {first:.4g} to {total:.4g}; "
-        "try observations of a size near 1, a smaller step size, or more episodes"
-    )
-    return dataclasses.replace(solution, status=dataclasses.replace(solution.status, cause=cause))

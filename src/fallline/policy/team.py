@@ -10,12 +10,13 @@ import jax.numpy as jnp
 from jaxtyping import Array, Bool, Float, Int, PyTree
 
 from ..core import trees
-from ..core.errors import InputError, check_choice, check_count
+from ..core.errors import InputError, check_choice, check_count, check_flag
 from ..core.setup import check_key
 from .environment import Environment, as_environment
 from .learnt_graph import NAMES, Drawn, FixedGraph, LearntGraph, density
 from .networks import Network, network
 from .rollout import EpisodeProblem, Episodes, roll_out
+from .units import Units, observation_units
 
 __all__ = ["Notes", "TeamPolicy", "TeamProblem"]
 
@@ -46,7 +47,7 @@ class TeamPolicy(eqx.Module):
     - `environment`: that of a team; see `as_environment`.
     - `graph`: `"learnt"`, `"empty"` (independent agents), `"line"`, `"complete"`, or a matrix `(agents, agents)` whose
       entry `[j, i]` is 1 where i sees j.
-    - `width`: of the hidden layers; `key`: a key or a seed.
+    - `width`: of the hidden layers; `key`: a key or a seed; `standardize`: as for `Policy`.
 
     **Raises:** `InputError` for a graph with a cycle, of another size or with entries other than 0 and 1.
     """
@@ -56,9 +57,19 @@ class TeamPolicy(eqx.Module):
     head: Network
     graph: FixedGraph | LearntGraph
     sizes: tuple[int, ...] = eqx.field(static=True)
+    observation_units: Units | None = eqx.field(static=True)
 
-    def __init__(self, environment: Any, graph: Any = "learnt", *, width: int = 64, key: Array | int = 0):
-        self.sizes = agents, features, actions = _sizes(as_environment(environment))
+    def __init__(
+        self,
+        environment: Any,
+        graph: Any = "learnt",
+        *,
+        width: int = 64,
+        key: Array | int = 0,
+        standardize: bool = True,
+    ):
+        self.sizes = agents, features, actions = _sizes(environment := as_environment(environment))
+        check_flag("standardize", standardize)
         check_count("width", width, 1)
         if isinstance(graph, str):
             check_choice("graph", graph, ("learnt", *NAMES))
@@ -68,9 +79,14 @@ class TeamPolicy(eqx.Module):
         self.own = network(keys[1], (features + agents, width), 1.0)
         self.message = network(keys[2], (features + agents * actions, width), 1.0)
         self.head = network(keys[3], (width, width, actions))
+        self.observation_units = observation_units(environment) if standardize else None
 
     def __call__(self, observations: Array, key: Array, allowed: Array | None = None) -> Int[Array, " agents"]:
         return self.act(jnp.asarray(observations), allowed, self.noise(key, (), explore=False))[0]
+
+    def standardized(self, observations: Array) -> Array:
+        """Observations as the networks take them."""
+        return observations if self.observation_units is None else self.observation_units(observations)
 
     def independent(self) -> TeamPolicy:
         """The same policy without any edge: each agent needs its own observation only."""
@@ -85,6 +101,7 @@ class TeamPolicy(eqx.Module):
 
     def act(self, observations: Array, allowed: Array | None, noise: tuple[Array, Array]) -> tuple[Array, Notes]:
         """Draw a graph, and let the agents act in its order."""
+        observations = self.standardized(observations)
         drawn, own = self.graph.draw(observations, noise[1]), self._own(observations)
         mask = jnp.ones(noise[0].shape, bool) if allowed is None else jnp.asarray(allowed, bool)
         adjacency = drawn.adjacency
@@ -100,6 +117,7 @@ class TeamPolicy(eqx.Module):
 
     def replay(self, observations: Array, actions: Array, notes: Notes) -> tuple[Float[Array, "agents actions"], Any]:
         """log π_i of every action, given the stored graph and what the parents did; and the logits of its edges."""
+        observations = self.standardized(observations)
         adjacency, logits = self.graph.replay(observations, notes.graph)
         messages = self._message(jnp.arange(len(actions)), observations, actions)
         return self._law(self._own(observations) + adjacency.T @ messages, notes.allowed), logits

@@ -16,6 +16,7 @@ from ..certification.certify import full_precision
 from ..core import loop
 from ..core.checkpoint import Checkpoint
 from ..core.constrained import Constrained
+from ..core.debugging import allows_nonfinite
 from ..core.errors import InputError, check_flag, is_traced, is_transformed
 from ..core.prepared import Prepared, prepare_problem
 from ..core.problem import Problem
@@ -32,6 +33,7 @@ from .trust_region import TrustRegion
 __all__ = ["minimize"]
 
 
+@allows_nonfinite
 def minimize(
     problem: Problem | Callable[..., Any],
     x0: PyTree,

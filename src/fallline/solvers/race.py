@@ -23,6 +23,7 @@ from jaxtyping import Array, Float, Int, PyTree
 from ..core import inputs, loop
 from ..core.calls import Calls, cost_vector
 from ..core.chunk import state_measures
+from ..core.debugging import allows_nonfinite
 from ..core.errors import InputError, check_positive, is_inside_jit, is_traced
 from ..core.optimizer import optimizer
 from ..core.problem import Problem
@@ -230,6 +231,7 @@ def _median(numbers: Any) -> int:
     return int(np.median([int(number) for number in numbers]))
 
 
+@allows_nonfinite
 def race(
     problem: Problem | Callable[..., Any],
     x0: PyTree | Callable[[Array], PyTree],

@@ -1,0 +1,46 @@
+"""`jax.debug_nans` and `jax.debug_infs` inside the library.
+
+NaN and infinity have ordinary uses here: records that are not written yet, missing bounds, rejected trial points. So
+the switches are off while the library works, and apply to the user's objective where a run diverges.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import functools
+from collections.abc import Callable
+from typing import Any, ParamSpec, TypeVar
+
+import jax
+
+__all__ = ["allows_nonfinite", "debug"]
+
+_P, _R = ParamSpec("_P"), TypeVar("_R")
+_switches = contextvars.ContextVar("switches", default=(False, False))  # as the user set them
+
+
+def allows_nonfinite(function: Callable[_P, _R]) -> Callable[_P, _R]:
+    """Run a function with both switches off."""
+
+    @functools.wraps(function)
+    def call(*args: _P.args, **kwargs: _P.kwargs) -> _R:
+        switches = bool(jax.debug_nans.value), bool(jax.debug_infs.value)
+        if not any(switches):
+            return function(*args, **kwargs)
+        token = _switches.set(switches)
+        try:
+            with jax.debug_nans(False), jax.debug_infs(False):
+                return function(*args, **kwargs)
+        finally:
+            _switches.reset(token)
+
+    return call
+
+
+def debug(problem: Any, point: Callable[[], Any]) -> None:
+    """If the user has set a switch, measure the problem with it at `point()`, so that JAX names the operation."""
+    nans, infs = _switches.get()
+    if nans or infs:
+        x = point()
+        with jax.debug_nans(nans), jax.debug_infs(infs):
+            problem.measure(x)

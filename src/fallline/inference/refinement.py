@@ -1,0 +1,153 @@
+"""Newton's method on an expected loss, to test the end of a training and to finish it.
+
+Its steps do not depend on the units or the origin of a parameter. A direction comes from the mean gradient and the
+absolute values of the Hessian's eigenvalues. Its length is chosen on other noise, so a step cannot fit the noise.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jaxtyping import Array, PyTree
+
+from ..core import trees
+from ..core.calls import Calls
+from ..core.progress import Bar, interruptible
+from ..core.tracing.program import Static
+from .expected_loss import ExpectedLoss
+
+__all__ = ["Refinement"]
+
+_KEYS = 4  # estimates in one call of the compiled code
+_CALLS = 8  # for a mean gradient, and for a mean value
+_MOST_DENSE = 100  # parameters with a whole Hessian; of more, its diagonal is estimated from so many products
+_PROBES = 16
+_PATIENCE = 3
+_SMALL_GAIN = 1e-3
+
+
+class Refinement:
+    """Newton steps from `x`. `calls` counts their oracle calls, and `steps` those that were taken."""
+
+    def __init__(self, problem: ExpectedLoss, x: PyTree, key: Array):
+        self._parts, self._like, self._key = Static.split(problem), x, key
+        self._flat = np.asarray(trees.flatten(x))
+        self._is_exact, self._drawn = True, 0
+        self.calls, self.steps = Calls(), 0
+
+    @property
+    def x(self) -> PyTree:
+        """The current point."""
+        return trees.unflatten(jnp.asarray(self._flat), self._like)
+
+    @property
+    def tolerance(self) -> float:
+        """The gain that does not matter for a log density: that of a move by about one standard deviation."""
+        return 0.5 + 0.05 * self._flat.size
+
+    def propose(self) -> tuple[np.ndarray, float]:
+        """A better point and a lower confidence bound of its gain; the current point and 0 if none was found."""
+        with np.errstate(all="ignore"):
+            direction, noise = self._direction(), self._noise(_CALLS)
+            before = self._values(self._flat, noise)
+
+            def trial(length: float) -> tuple[np.ndarray, float]:
+                point = (self._flat + length * direction).astype(self._flat.dtype)
+                gains = before - self._values(point, noise)
+                gain = gains.mean() - 2 * gains.std() / np.sqrt(gains.size - 1)
+                return point, float(gain) if np.isfinite(gain) else -np.inf
+
+            length, best = 1.0, trial(1.0)
+            while best[1] <= 0 and length > (1e-2 if best[1] > -self.tolerance else 1e-12):
+                length /= 4
+                best = trial(length)
+            for factor in (2.0, 0.5) if best[1] > 0 else ():
+                while (other := trial(length * factor))[1] > best[1]:
+                    length, best = length * factor, other
+        return best if best[1] > 0 else (self._flat, 0.0)
+
+    def finish(self, most: int, progress: bool | str) -> float:
+        """Up to `most` steps if the first gains more than `tolerance`. Returns what a further one would gain."""
+        point, gain = self.propose()
+        if gain <= self.tolerance:
+            return gain
+        bar, failures = Bar("Newton", most, progress), 0
+        try:
+            with interruptible() as interrupted:
+                while failures < _PATIENCE and self.steps < most and not interrupted():
+                    self._flat, self.steps = point, self.steps + 1
+                    point, gain = self.propose()
+                    failures = failures + 1 if gain < _SMALL_GAIN else 0
+                    bar.update(self.steps, f"gain {gain:.3g}")
+        finally:
+            bar.close()
+        return gain
+
+    def _direction(self) -> np.ndarray:
+        noise, size = self._noise(_CALLS), self._flat.size
+        gradient = np.mean([self._ask(self._flat, np.zeros(size), n)[1] for n in noise], axis=0)
+        if size > _MOST_DENSE:
+            signs = np.random.default_rng(self._drawn).choice([-1.0, 1.0], (_PROBES, size))
+            diagonal = np.sqrt(np.mean([self._product(v, noise[0]) ** 2 for v in signs], axis=0))
+            return np.nan_to_num(-gradient / diagonal, posinf=0, neginf=0)
+        hessian = np.nan_to_num(np.stack([self._product(v, noise[0]) for v in np.eye(size)]), posinf=0, neginf=0)
+        scale = np.sqrt(np.abs(np.diag(hessian)))
+        scale = np.where(scale > 0, scale, 1.0)
+        curvatures, axes = np.linalg.eigh((hessian + hessian.T) / 2 / np.outer(scale, scale))
+        curvatures = np.maximum(np.abs(curvatures), np.finfo(self._flat.dtype).eps)
+        return np.nan_to_num(-axes @ (axes.T @ (gradient / scale) / curvatures) / scale, posinf=0, neginf=0)
+
+    def _product(self, vector: np.ndarray, noise: int) -> np.ndarray:
+        if self._is_exact:
+            return self._ask(self._flat, vector, noise)[2]
+        step = 1e-2 * max(np.min(np.abs(self._flat[vector != 0])), 1.0)
+        ahead, behind = (self._ask(self._flat + h * vector, vector, noise)[1] for h in (step, -step))
+        return (ahead - behind) / (2 * step)
+
+    def _values(self, point: np.ndarray, noise: range) -> np.ndarray:
+        return np.concatenate([self._ask(point, np.zeros(point.size), n)[0] for n in noise])
+
+    def _noise(self, count: int) -> range:
+        self._drawn += count
+        return range(self._drawn - count, self._drawn)
+
+    def _ask(self, point: np.ndarray, vector: np.ndarray, noise: int) -> list[np.ndarray]:
+        (leaves, static), dtype = self._parts, self._flat.dtype
+        arrays = (leaves, self._like, point.astype(dtype), vector.astype(dtype), self._key, np.int32(noise))
+        try:
+            found = _estimates(*arrays, static=static, is_exact=self._is_exact)
+        except NotImplementedError:  # some samplers, such as the gamma law's, have one derivative only
+            self._is_exact = False
+            found = _estimates(*arrays, static=static, is_exact=False)
+        self.calls += Calls(minibatch=_KEYS * (2 if self._is_exact else 1))
+        return [np.asarray(array, np.float64) for array in found]
+
+
+@functools.partial(jax.jit, static_argnames=("static", "is_exact"))
+def _estimates(
+    leaves: list[Any],
+    like: PyTree,
+    point: Array,
+    vector: Array,
+    key: Array,
+    noise: Any,
+    *,
+    static: Static,
+    is_exact: bool,
+) -> tuple[Array, Array, Array]:
+    """Some estimates of the value, their mean gradient, and if `is_exact` its derivative along `vector`."""
+    problem = static.join(leaves)
+
+    def one(key: Array) -> tuple[Array, Array, Array]:
+        both = jax.value_and_grad(lambda flat: problem.estimate(trees.unflatten(flat, like), key))
+        if not is_exact:
+            return *both(point), vector
+        first, (_, product) = jax.jvp(both, (point,), (vector,))
+        return *first, product
+
+    values, gradients, products = jax.lax.map(one, jax.random.split(jax.random.fold_in(key, noise), _KEYS))
+    return values, gradients.mean(axis=0), products.mean(axis=0)

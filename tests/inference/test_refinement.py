@@ -1,0 +1,75 @@
+"""The default variational fit on data in their own units."""
+
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+from fallline import InputError
+from fallline.inference.programmable_vi import fit
+
+numpyro = pytest.importorskip("numpyro")
+laws = numpyro.distributions
+pytestmark = pytest.mark.slow
+NOISE = np.random.default_rng(0).normal(size=60)
+
+
+@pytest.mark.parametrize("scale", [1e-4, 1.0, 1e4])
+def test_a_mean_and_its_deviation_in_any_units(scale):
+    def model(y):
+        mean = numpyro.sample("mean", laws.Normal(0, 1e3 * scale))
+        numpyro.sample("y", laws.Normal(mean, scale).expand([60]).to_event(1), obs=y)
+
+    def guide(y):
+        deviation = numpyro.param("deviation", 1.0, constraint=laws.constraints.positive)
+        numpyro.sample("mean", laws.Normal(numpyro.param("center", 0.0), deviation))
+
+    y, error = scale * (50 + NOISE), scale / np.sqrt(60)
+    found = fit(model, guide, y)
+    assert found.success and not found.warnings and found.quality.beats_baseline and "success: True" in str(found)
+    assert found.x["center"] == pytest.approx(y.mean(), abs=0.3 * error)
+    assert found.x["deviation"] == pytest.approx(error, rel=0.2)
+
+
+def test_prices_over_calendar_years_with_an_automatic_guide():
+    from numpyro.infer.autoguide import AutoNormal
+
+    years = np.arange(1960.0, 2020.0)
+    prices = 2e5 + 3e3 * (years - 1990) + 1e4 * NOISE
+
+    def model(years, prices):
+        level, slope = (numpyro.sample(name, laws.Normal(0, 1e9)) for name in ("level", "slope"))
+        noise = numpyro.sample("noise", laws.LogNormal(0, 10))
+        numpyro.sample("prices", laws.Normal(level + slope * years, noise).to_event(1), obs=prices)
+
+    found = fit(model, AutoNormal(model), (years, prices))
+    line = np.polyfit(years, prices, 1)
+    assert found.success
+    assert found.x["slope_auto_loc"] == pytest.approx(line[0], abs=40)  # half a standard error
+    assert np.exp(found.x["noise_auto_loc"]) == pytest.approx(np.std(prices - np.polyval(line, years)), rel=0.1)
+
+
+def test_a_guide_without_second_derivatives():
+    def model(counts):
+        rate = numpyro.sample("rate", laws.Gamma(1.0, 1e-3))
+        numpyro.sample("counts", laws.Poisson(rate).expand([3]).to_event(1), obs=counts)
+
+    def guide(counts):
+        shape, rate = (numpyro.param(name, 1.0, constraint=laws.constraints.positive) for name in ("a", "b"))
+        numpyro.sample("rate", laws.Gamma(shape, rate))
+
+    found = fit(model, guide, np.array([480, 520, 500]))
+    assert found.x["a"] / found.x["b"] == pytest.approx(500, abs=13)
+
+
+def test_missing_values_are_taken_where_the_model_masks_them():
+    def masked(y):
+        law = laws.Normal(numpyro.param("mean", 0.0), 1)
+        numpyro.sample("y", law.mask(~jnp.isnan(y)), obs=jnp.nan_to_num(y))
+
+    def unmasked(y):
+        numpyro.sample("y", laws.Normal(numpyro.param("mean", 0.0), 1, validate_args=False), obs=y)
+
+    y = jnp.array([1.0, 2.0, jnp.nan])
+    assert fit(masked, lambda y: None, y).params["mean"] == pytest.approx(1.5, abs=0.05)
+    with pytest.raises(InputError, match="^data"):
+        fit(unmasked, lambda y: None, y)
