@@ -8,7 +8,7 @@ from sklearn.cluster import KMeans, kmeans_plusplus
 from sklearn.utils.estimator_checks import parametrize_with_checks
 
 from fallline import InputError
-from fallline.clustering import FewShot, PowerKMeans, TransductiveFewShot, estimators
+from fallline.clustering import FewShot, PowerKMeans, SimpleBinaryClassifier, TransductiveFewShot, estimators
 
 RNG = np.random.default_rng(0)
 

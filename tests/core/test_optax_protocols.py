@@ -1,6 +1,7 @@
 """Every optimizer of Optax runs as its authors mean it, or is refused by name."""
 
 import inspect
+import warnings
 
 import jax
 import jax.numpy as jnp
@@ -65,6 +66,11 @@ def test_inject_hyperparams_keeps_the_extra_arguments():
     np.testing.assert_allclose(run(injected, 12).x, run(fl.descent.psgd_lie_groups(0.1), 12).x, rtol=1e-4)
 
 
+def private():
+    with warnings.catch_warnings(action="ignore"):  # `dpsgd` passes its seed on by a deprecated name
+        return optax.contrib.dpsgd(0.1, 100.0, 0.0, 0)
+
+
 def needs_a_temperature():
     return optax.GradientTransformationExtraArgs(lambda _: (), lambda g, state, params, *, temperature, **_: (g, state))
 
@@ -72,8 +78,8 @@ def needs_a_temperature():
 @pytest.mark.parametrize(
     ("update", "words"),
     [
-        (optax.contrib.dpsgd(0.1, 100.0, 0.0, 0), "dpsgd"),
-        (optax.MultiSteps(optax.contrib.dpsgd(0.1, 100.0, 0.0, 0), 2), "dpsgd"),
+        (private(), "dpsgd"),
+        (optax.MultiSteps(private(), 2), "dpsgd"),
         (needs_a_temperature(), "temperature"),
         (optax.stateless(lambda g, _: g.sum()), "updates"),
         (optax.chain(optax.clip(1.0), optax.lookahead(optax.sgd(0.1), 3, 0.5)), "fast"),

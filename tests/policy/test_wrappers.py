@@ -1,5 +1,7 @@
 """Wrappers, truncation and bounds of gymnax and JaxMARL keep their meaning."""
 
+import sys
+
 import equinox as eqx
 import jax
 import jax.numpy as jnp
@@ -21,7 +23,7 @@ def gymnax():
 @pytest.fixture
 def jaxmarl(monkeypatch):
     for name in ("stdout", "stderr"):  # importing it replaces them
-        monkeypatch.setattr(f"sys.{name}", getattr(__import__("sys"), name))
+        monkeypatch.setattr(sys, name, getattr(sys, name))
     return pytest.importorskip("jaxmarl")
 
 

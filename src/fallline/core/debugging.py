@@ -43,4 +43,5 @@ def debug(problem: Any, point: Callable[[], Any]) -> None:
     if nans or infs:
         x = point()
         with jax.debug_nans(nans), jax.debug_infs(infs):
+            problem.value(x)  # first, since it has fewer operations than its derivative
             problem.measure(x)

@@ -33,11 +33,17 @@ def check_supported(label: str, inner: Any) -> None:
         raise InputError("solver", got, "one that takes the mean gradient; distributed.diff2 trains with privacy")
 
 
+def _with_own_iterate(inner: Any) -> list[Any]:
+    """The states of schedule-free methods, and of SAM unless it is opaque and hides its inner steps."""
+    transparent = [state for state in states(inner, optax.contrib.SAMState) if state.cache is not None]
+    return [*states(inner, optax.contrib.ScheduleFreeState), *transparent]
+
+
 def first_iterate(label: str, inner: Any, x: PyTree) -> PyTree | None:
     """The `params` of a transformation whose iterate is not its answer, at the start `x`; None for all others."""
     if isinstance(inner, optax.LookaheadState):
         return optax.LookaheadParams(trees.copy_tree(x), trees.copy_tree(x))
-    found = states(inner, (optax.contrib.ScheduleFreeState, optax.contrib.SAMState))
+    found = _with_own_iterate(inner)
     if not found:
         return None
     kept = found[0].cache if isinstance(found[0], optax.contrib.SAMState) else found[0].z
@@ -56,7 +62,7 @@ def answer(iterate: PyTree, inner: Any) -> PyTree:
     """The parameters that the method's authors evaluate."""
     if isinstance(inner, optax.LookaheadState):
         return iterate.slow
-    (state,) = states(inner, (optax.contrib.ScheduleFreeState, optax.contrib.SAMState))
+    (state,) = _with_own_iterate(inner)
     if isinstance(state, optax.contrib.ScheduleFreeState):
         return optax.contrib.schedule_free_eval_params(state, iterate)
     return jax.tree.map(lambda now, kept: jnp.where(state.steps_since_sync == 0, now, kept), iterate, state.cache)
