@@ -36,21 +36,11 @@ def test_lookahead_answers_with_its_slow_weights():
     np.testing.assert_allclose(run(update, 7).x, params.slow, rtol=1e-5)
 
 
-def test_a_schedule_free_method_answers_with_its_average():
-    update = optax.contrib.schedule_free_sgd(0.1)
-    params, state = by_hand(update, 7)
-    found = run(update, 7)
-    np.testing.assert_allclose(found.x, optax.contrib.schedule_free_eval_params(state, params), rtol=1e-5)
-    assert found.value == pytest.approx(bowl(found.x))
-
-
-def test_sam_answers_with_an_outer_point_in_both_modes():
-    transparent, opaque = (optax.contrib.sam(optax.sgd(0.1), optax.sgd(0.01), opaque_mode=m) for m in (False, True))
-    expected = by_hand(transparent, 6)[0]
-    np.testing.assert_allclose(run(transparent, 7).x, expected, rtol=1e-5)
-    found = run(opaque, 3)
-    np.testing.assert_allclose(found.x, expected, rtol=1e-5)
-    assert found.state.calls.gradient == 6
+def test_opaque_sam_gets_the_gradient_function():
+    update = optax.contrib.sam(optax.sgd(0.1), optax.sgd(0.01), opaque_mode=True)
+    found = run(update, 3)
+    np.testing.assert_allclose(found.x, by_hand(update, 3, grad_fn=lambda x, _: jax.grad(bowl)(x))[0], rtol=1e-5)
+    assert found.calls.gradient == 1 + 3 * 2
 
 
 def test_sophia_gets_the_objective():

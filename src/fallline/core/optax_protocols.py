@@ -1,7 +1,7 @@
 """Optax transformations that need more than `update(gradient, state, params)`, recognized by their states.
 
-Some keep an iterate that is not their answer (lookahead, schedule-free methods, SAM between two outer steps). Some call
-the objective themselves (Sophia, opaque SAM). What cannot be served is refused by name.
+Lookahead keeps two points. Sophia and opaque SAM call the objective themselves. What cannot be served is refused by
+name.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from . import trees
 from .calls import Calls
 from .errors import InputError
 
-__all__ = ["Callbacks", "answer", "check_supported", "first_iterate", "query", "states"]
+__all__ = ["Callbacks", "check_supported", "first_iterate", "query", "states"]
 
 
 def states(inner: Any, kind: Any) -> list[Any]:
@@ -33,39 +33,16 @@ def check_supported(label: str, inner: Any) -> None:
         raise InputError("solver", got, "one that takes the mean gradient; distributed.diff2 trains with privacy")
 
 
-def _with_own_iterate(inner: Any) -> list[Any]:
-    """The states of schedule-free methods, and of SAM unless it is opaque and hides its inner steps."""
-    transparent = [state for state in states(inner, optax.contrib.SAMState) if state.cache is not None]
-    return [*states(inner, optax.contrib.ScheduleFreeState), *transparent]
-
-
-def first_iterate(label: str, inner: Any, x: PyTree) -> PyTree | None:
-    """The `params` of a transformation whose iterate is not its answer, at the start `x`; None for all others."""
+def first_iterate(inner: Any, x: PyTree) -> PyTree | None:
+    """Optax's `params` at the start `x` where they are no point, as lookahead's pair of weights; else None."""
     if isinstance(inner, optax.LookaheadState):
         return optax.LookaheadParams(trees.copy_tree(x), trees.copy_tree(x))
-    found = _with_own_iterate(inner)
-    if not found:
-        return None
-    kept = found[0].cache if isinstance(found[0], optax.contrib.SAMState) else found[0].z
-    if len(found) > 1 or jax.tree.structure(kept) != jax.tree.structure(x):
-        got = f"{label} with schedule_free or sam for a part of the parameters"
-        raise InputError("solver", got, "schedule_free or sam around the whole optimizer")
-    return trees.copy_tree(x)
+    return None
 
 
 def query(iterate: PyTree, inner: Any) -> PyTree:
     """Where the next gradient is taken."""
     return iterate.fast if isinstance(inner, optax.LookaheadState) else iterate
-
-
-def answer(iterate: PyTree, inner: Any) -> PyTree:
-    """The parameters that the method's authors evaluate."""
-    if isinstance(inner, optax.LookaheadState):
-        return iterate.slow
-    (state,) = _with_own_iterate(inner)
-    if isinstance(state, optax.contrib.ScheduleFreeState):
-        return optax.contrib.schedule_free_eval_params(state, iterate)
-    return jax.tree.map(lambda now, kept: jnp.where(state.steps_since_sync == 0, now, kept), iterate, state.cache)
 
 
 class Callbacks:

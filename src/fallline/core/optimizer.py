@@ -35,7 +35,7 @@ __all__ = ["optimizer"]
 class OptimizerState(State):
     """The fields of `State`, and Optax's own state `inner`.
 
-    `iterate` is Optax's `params` where they are not the method's answer `x`, as for a schedule-free method; else None.
+    `iterate` is Optax's `params` for `lookahead`, whose slow weights are `x`; else None.
     """
 
     inner: Any
@@ -134,7 +134,7 @@ class Optimizer(Solver):
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> OptimizerState:
         inner = self.begin(x)
-        iterate = optax_protocols.first_iterate(self.label, inner, x)
+        iterate = optax_protocols.first_iterate(inner, x)
         if problem.random or iterate is not None:
             return OptimizerState(x, Calls(), inner, iterate, batch_value=jnp.zeros((), trees.real_dtype(x)))
         return OptimizerState(**evaluate(problem, x), calls=GRADIENT, inner=inner)
@@ -184,7 +184,7 @@ def _after(state: OptimizerState, params: PyTree, inner: Any, calls: Calls, valu
     """The state after a step that began with this `value` and leaves its new point unmeasured."""
     if state.iterate is None:
         return OptimizerState(params, state.calls + calls, inner, batch_value=value)
-    return OptimizerState(optax_protocols.answer(params, inner), state.calls + calls, inner, params, batch_value=value)
+    return OptimizerState(params.slow, state.calls + calls, inner, params, batch_value=value)
 
 
 def _moves(tree: PyTree) -> Array:
@@ -331,9 +331,9 @@ def optimizer(factory: Callable | optax.GradientTransformation, /, **options: An
       A ready-made transformation has fixed numbers, and another one always compiles again.
     - `options`: keyword arguments of the factory.
 
-    **Returns:** a solver that needs the oracle `gradient`. Its point is the one that the method means as its answer:
-    the slow weights of `lookahead`, the average of a schedule-free method, the last outer point of `sam`. A run refuses
-    `dpsgd`, and an update that needs arguments which it cannot supply.
+    **Returns:** a solver that needs the oracle `gradient`. Its point is `params` as in a loop by hand, and the slow
+    weights for `lookahead`. The average of a schedule-free method is `schedule_free_eval_params(state.inner, x)`. A run
+    refuses `dpsgd`, and an update that needs arguments which it cannot supply.
 
     **Raises:** `InputError` for an option that the factory does not have, or a learning rate that is
     not positive.

@@ -85,8 +85,7 @@ class Resumed:
         self._check_values(begun, x)
         self._arrays, new = self._fitted(self._start(x)[0])
         same_steps = self._has_same_steps(begun)
-        # Without the field `iterate` a file has the records of Optax's iterate, not those of its answer.
-        if not (same_steps or "iterate" in new) and runs_only_optax(setup.solver):
+        if not same_steps and runs_only_optax(setup.solver):
             self._refuse("solver")
         doubts = []
         if saved.format < 3:
