@@ -37,11 +37,11 @@ def allows_nonfinite(function: Callable[_P, _R]) -> Callable[_P, _R]:
     return call
 
 
-def debug(problem: Any, point: Callable[[], Any]) -> None:
-    """If the user has set a switch, measure the problem with it at `point()`, so that JAX names the operation."""
+def debug(point: Callable[[], Any], *functions: Callable[[Any], Any]) -> None:
+    """If the user has set a switch, call the functions with it at `point()`, so that JAX names the operation."""
     nans, infs = _switches.get()
     if nans or infs:
         x = point()
         with jax.debug_nans(nans), jax.debug_infs(infs):
-            problem.value(x)  # first, since it has fewer operations than its derivative
-            problem.measure(x)
+            for function in functions:
+                function(x)

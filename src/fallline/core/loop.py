@@ -86,7 +86,8 @@ def run(
     check_progress(progress)
     check_flag("throw", throw)
     setup = prepare(problem, x0, solver, args, has_aux, steps, stop, key, record, every)
-    running = _Run(setup)
+    written = problem.value if isinstance(problem, Problem) else lambda x: problem(x, *args)
+    running = _Run(setup, lambda x: written(setup.rebuild(x)))
     if setup.plan.keep_last_finite:
         if callback is not None:
             raise InputError("callback", "a function", "None inside jit or vmap, which run without the host")
@@ -109,9 +110,10 @@ def run(
 
 
 class _Run:
-    """One call of `minimize`, inputs checked."""
+    """One call of `minimize`, inputs checked. `untraced` is the user's objective, which JAX can debug."""
 
-    def __init__(self, setup: Setup):
+    def __init__(self, setup: Setup, untraced: Callable[[PyTree], Any]):
+        self.untraced = untraced
         self.problem, self.solver, self.settings = self.parts = setup.parts
         self.plan, self.x, self.rebuild, self.steps = setup.plan, setup.x, setup.rebuild, setup.steps
         self.names, self.dtype, self.setup = setup.names, setup.dtype, setup
@@ -225,7 +227,7 @@ class _Run:
             measures, aux, more = self._finish(carry.state)
             account.append(more)
             cause = self._cause(carry, step)
-            debug(self.problem, lambda: self._advance(_to_device(_to_host(carry)), step).state.x)
+            debug(lambda: self._advance(_to_device(_to_host(carry)), step).state.x, self.untraced, self.problem.measure)
         ending, test = decode(encode(Ending.STEP_LIMIT) if code <= Ending.RUNNING else code)
         numbers, table = history.table()
         columns = {name: table[:, i] for i, name in enumerate(self.plan.record)}
