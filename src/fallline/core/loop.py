@@ -86,7 +86,8 @@ def run(
     check_progress(progress)
     check_flag("throw", throw)
     setup = prepare(problem, x0, solver, args, has_aux, steps, stop, key, record, every)
-    written = problem.value if isinstance(problem, Problem) else lambda x: problem(x, *args)
+    given = problem.declared if isinstance(problem, Prepared) else problem
+    written = given.value if isinstance(given, Problem) else lambda x: given(x, *args)
     running = _Run(setup, lambda x: written(setup.rebuild(x)))
     if setup.plan.keep_last_finite:
         if callback is not None:
