@@ -98,6 +98,7 @@ FACTORIES = {
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore:Specifying a key")
 @pytest.mark.parametrize("name", FACTORIES)
 def test_every_optimizer_descends(name):
-    solver = fl.optimizer(FACTORIES[name], learning_rate=0.01)
+    measures_its_rate = name in ("dadapt_adamw", "dog", "prodigy")  # there it is a factor on a tiny first estimate
+    solver = fl.optimizer(FACTORIES[name], learning_rate=1.0 if measures_its_rate else 0.01)
     found = fl.minimize(bowl, jnp.full((2, 2), 0.3), solver, steps=30, key=0)
     assert found.value < found.history["value"][0]

@@ -183,6 +183,8 @@ class PowerKMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixi
     `standardize` the centers are in the units of `X`, and inertia and distances in the standardized ones.
     """
 
+    scales_: ColumnScales | None
+
     def __init__(
         self,
         n_clusters: int = 8,
@@ -244,6 +246,8 @@ class TransductiveFewShot(ClassifierMixin, BaseEstimator):
     −1 marks a missing label, as in `LabelSpreading`, also as text among names. After `fit`: `classes_`;
     `transduction_`, the label of each point, and `label_distributions_`, how sure, of shape (n, classes).
     """
+
+    scales_: ColumnScales | None
 
     def __init__(
         self,

@@ -15,8 +15,9 @@ import jax
 
 __all__ = ["allows_nonfinite", "debug"]
 
-_P, _R = ParamSpec("_P"), TypeVar("_R")
-_switches = contextvars.ContextVar("switches", default=(False, False))  # as the user set them
+_P = ParamSpec("_P")
+_R = TypeVar("_R")
+_switches = contextvars.ContextVar[tuple[bool, bool]]("switches", default=(False, False))  # as the user set them
 
 
 def allows_nonfinite(function: Callable[_P, _R]) -> Callable[_P, _R]:

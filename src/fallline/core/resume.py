@@ -115,8 +115,8 @@ class Resumed:
         if at_point is None and saved.steps % saved.about["every"] == 0:
             at_point = saved.arrays.get(f".monitor.measures['{name}']")
         same_problem = saved.about["problem"] == self._about["problem"]
-        is_known = at_point is not None and _fits(at_point, np.float32(0))
-        if is_known and not same_problem and not self._reproduces(float(at_point), x, abs(at_start or 0.0)):
+        value = float(at_point) if at_point is not None and _fits(at_point, np.float32(0)) else None
+        if value is not None and not same_problem and not self._reproduces(value, x, abs(at_start or 0.0)):
             self._refuse("problem")
         if at_start is None:
             if saved.format < 3 and not same_start:

@@ -261,7 +261,7 @@ def _summaries(arrays: list[Any]) -> list[list[Any]]:
             continue
         flat, squares, projection = np.ravel(np.asarray(array)), 0.0, 0.0
         if jnp.iscomplexobj(flat):
-            flat = flat.view(flat.real.dtype)
+            flat = flat.view(np.real(flat).dtype)
         for at in range(0, flat.size, _BLOCK):
             block = np.clip(np.nan_to_num(flat[at : at + _BLOCK].astype(np.float64), posinf=0, neginf=0), -1e140, 1e140)
             index = np.arange(at + 1, at + 1 + block.size, dtype=np.uint64)

@@ -22,6 +22,7 @@ from scipy import special
 from ..certification.bounds import flat_bounds
 from ..certification.certify import certify
 from ..core import loop
+from ..core.debugging import allows_nonfinite
 from ..core.progress import Bar
 from ..core.residuals import Residuals
 from ..core.solution import Solution

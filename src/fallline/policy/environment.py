@@ -156,7 +156,7 @@ def _defines(layer: Any, name: str) -> bool:
     return any(name in getattr(owner, "__dict__", {}) for owner in owners)
 
 
-def _of_gymnax(env: Any, params: Any, horizon: int | None) -> Environment:
+def _of_gymnax(env: Any, params: Any, horizon: Any) -> Environment:
     params = env.default_params if params is None else params
     space = env.action_space(params)
     if not hasattr(space, "n") and not hasattr(space, "low"):

@@ -201,7 +201,8 @@ class PolicyGradient(EpisodeSolver):
         return PolicyGradientState(**fields, tracked=tracked, moments=moments, rate=rate)
 
     def step(self, problem: Any, state: PolicyGradientState, *, key: Any) -> PolicyGradientState:
-        update: Any = tracked_gradient(self.step_size if state.rate is None else state.rate, self.method, self.schedule)
+        rate: Any = self.step_size if state.rate is None else state.rate
+        update: Any = tracked_gradient(rate, self.method, self.schedule)
         where, first, second = jax.random.split(key, 3)
         query, moments = update.query(state.tracked, state.x, where), state.moments
         played = [problem.episodes(query.point, first, self.episodes)]
