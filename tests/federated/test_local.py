@@ -1,5 +1,6 @@
 """FedAvg and its kin against loops in NumPy."""
 
+import jax
 import numpy as np
 import optax
 import pytest
@@ -43,3 +44,8 @@ def test_what_cannot_work_is_refused_by_name(regressions):
         fed_avg(optimizer=optax.adam(0.1))
     with pytest.raises(InputError, match="did you mean 'local_steps'"):
         fed_prox(localsteps=3)
+
+
+def test_a_default_step_size_shares_its_program_with_one_that_is_given():
+    assert jax.tree.structure(fed_avg()) == jax.tree.structure(fed_avg(0.05))
+    assert (fed_avg().measured, fed_prox(proximal=1).measured, fed_avg(0.05).measured) == ("variables", "step", "")

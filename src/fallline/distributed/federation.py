@@ -61,6 +61,16 @@ class Answer(NamedTuple):
     failure: str = ""
 
 
+class _Note(str):
+    """A static field that no step reads. Any two are equal, so that their methods share a program and a sweep."""
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Note) or str(self) == other
+
+    def __hash__(self) -> int:
+        return 0
+
+
 def left_open(step_size: Any, *with_units: Any, is_plain: bool = True) -> str:
     """`Method.measured` for the user's arguments, where None stands for a default.
 
@@ -90,7 +100,7 @@ class Method(Solver):
     needs_layers: ClassVar[bool] = False
     least_layers: ClassVar[int] = 1
 
-    measured: str = eqx.field(static=True, default="", kw_only=True)
+    measured: str = eqx.field(static=True, default="", converter=_Note, kw_only=True)
 
     @property
     def default_step_size(self) -> Any:

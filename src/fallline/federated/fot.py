@@ -70,7 +70,7 @@ class FOT(FedAvg):
     known: Subspaces | None
     variables: Any
     sketch_size: int | None = eqx.field(static=True)
-    centered: bool = eqx.field(static=True)
+    centered: Any
 
     def inherited(self) -> Any:
         return self.variables
@@ -96,8 +96,7 @@ class FOT(FedAvg):
     def finish(self, network: Network, x: PyTree, server: PyTree, key: Array) -> tuple[PyTree, PyTree]:
         sketches = network.ask(self.sketch, (x, server.bases)).mean
         threshold = jnp.minimum(self.threshold + server.tasks * self.increment, 1)
-        if self.centered:
-            sketches = [(total, rest, whole - mean @ mean, mean) for total, rest, whole, mean in sketches]
+        sketches = [(total, rest, whole - self.centered * mean @ mean, mean) for total, rest, whole, mean in sketches]
         grown = [_grown(*layer, threshold) for layer in zip(server.bases, server.ranks, sketches, strict=True)]
         return x, Subspaces([basis for basis, _ in grown], [rank for _, rank in grown], server.tasks + 1)
 
