@@ -15,6 +15,7 @@ from ..structures import Factors
 __all__ = ["in_units", "large_columns", "warn_of_units"]
 
 _LARGE = 10.0  # times the size of the median column
+_FAR, _RESOLVED = 0.1, 5.0  # a column that varies by less of its size must vary by so many times the misfit
 _NAMED = 4
 
 Sizes = Float[np.ndarray, " n2"]
@@ -25,10 +26,18 @@ def large_columns(sizes: Sizes) -> np.ndarray:
     return np.flatnonzero(sizes > _LARGE * np.quantile(sizes[sizes > 0], 0.4)) if sizes.any() else np.zeros(0, int)
 
 
-def in_units(found: Recovered, units: Sizes) -> Recovered:
-    """The answer for columns that were divided by `units`, as factors of the matrix that was given."""
+def in_units(argument: str, found: Recovered, units: Sizes, deviations: Sizes, names: Any = None) -> Recovered:
+    """The answer for columns that were divided by `units`, as factors of the matrix that was given.
+
+    It warns of columns whose standard `deviations` are so small beside their means that the fit does not see them.
+    """
     left, right = found.x
-    return dataclasses.replace(found, x=Factors(left, right * units[:, None].astype(right.dtype)))
+    found = dataclasses.replace(found, x=Factors(left, right * units[:, None].astype(right.dtype)))
+    least = min(_FAR, _RESOLVED * max(float(found.misfit), float(np.finfo(right.dtype).eps)))
+    lost = np.flatnonzero((deviations > 0) & (deviations < least * units))
+    if not len(lost) or not found.success:
+        return found
+    return _warned(found, f"{argument}: the fit misses the variation of {_listed(lost, names)}; subtract an origin")
 
 
 def warn_of_units(argument: str, found: Recovered, sizes: Sizes, names: Any = None) -> Recovered:
@@ -36,8 +45,15 @@ def warn_of_units(argument: str, found: Recovered, sizes: Sizes, names: Any = No
     large = large_columns(sizes)
     if not len(large) or is_traced(found.status) or found.success:
         return found
-    listed = ", ".join(f"column {k}" if names is None else repr(str(names[k])) for k in large[:_NAMED])
-    more = f" and {len(large) - _NAMED} more" if len(large) > _NAMED else ""
-    message = f"{argument}: in these units {listed}{more} outweigh the other columns; pass standardize=True"
+    cause = f"in these units the other columns are outweighed by {_listed(large, names)}"
+    return _warned(found, f"{argument}: {cause}; pass standardize=True")
+
+
+def _listed(columns: np.ndarray, names: Any) -> str:
+    listed = ", ".join(f"column {k}" if names is None else repr(str(names[k])) for k in columns[:_NAMED])
+    return listed + (f" and {len(columns) - _NAMED} more" if len(columns) > _NAMED else "")
+
+
+def _warned(found: Recovered, message: str) -> Recovered:
     warn(message)
     return dataclasses.replace(found, warnings=(*found.warnings, message))

@@ -55,7 +55,7 @@ from jaxtyping import Array, Float, Int, PyTree
 
 from ...core import trees
 from ...core.errors import InputError, check_choice, check_flag, check_nonnegative, check_positive, warn
-from ...core.inputs import as_floats
+from ...core.inputs import as_floats, as_numpy
 from ...core.optimizer import optimizer
 from ...core.setup import check_key
 from ...core.solver import Solver
@@ -214,7 +214,13 @@ def matrix_completion(
     x0 = begin(problem, trimmed_spectral if isinstance(init, str) and init == "spectral" else init, drawn)
     solver = _solver(method, problem, x0, step_size, ridge, incoherence) if isinstance(method, str) else method
     found = run(problem, x0, solver, noise=noise, steps=steps, stop=stop, key=drawn, **options)
-    return in_units(found, units) if standardize else found if psd else warn_of_units("values", found, sizes)
+    if not standardize:
+        return found if psd else warn_of_units("values", found, sizes)
+    given, places = as_numpy(values).astype(np.float64), as_plain("columns", columns)
+    counts = np.maximum(np.bincount(places, minlength=len(units)), 1)
+    centered = given - (np.bincount(places, given, len(units)) / counts)[places]
+    deviations = np.sqrt(np.bincount(places, centered**2, len(units)) / counts)
+    return in_units("values", found, units, np.where(deviations > 1e-14 * units, deviations, 0))
 
 
 def _column_sizes(problem: Recovery) -> Float[np.ndarray, " n2"]:

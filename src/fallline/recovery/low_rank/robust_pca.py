@@ -57,7 +57,7 @@ from jaxtyping import Array, Bool, Float
 
 from ...core import trees
 from ...core.errors import InputError, check_flag, check_positive, is_traced
-from ...core.inputs import as_floats, check_numbers
+from ...core.inputs import as_floats, as_numpy, check_numbers
 from ...core.problem import Problem
 from ...core.setup import check_key
 from ...core.solver import GRADIENT, Solver, State, evaluate
@@ -349,4 +349,8 @@ def robust_pca(
     drawn = check_key(key, "the start")
     x0 = begin(problem, robust_pca_start, drawn)
     found = run(problem, x0, solver, noise=noise, steps=steps, stop=stop, key=drawn, **options)
-    return in_units(found, units) if standardize else warn_of_units("y", found, sizes, getattr(y, "columns", None))
+    names = getattr(y, "columns", None)
+    if not standardize:
+        return warn_of_units("y", found, sizes, names)
+    known = np.ma.masked_array(as_numpy(y), False if observed is None else ~np.asarray(observed), np.float64)
+    return in_units("y", found, units, np.ma.filled((known - known.mean(axis=0)).std(axis=0), 0), names)
