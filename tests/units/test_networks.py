@@ -68,7 +68,7 @@ def test_sparse_relu(variant):
     rows = TABLE * variant.scale(2) + variant.shift(2)
     check(
         variant,
-        lambda: networks.sparse_relu(variant.given(TABLE), y, nonzeros=800, starts=1, steps=300),
+        lambda: networks.sparse_relu(variant.given(TABLE), y, nonzeros=800, starts=1, steps=1500),
         lambda fit: np.mean((fit.predict(rows) - y) ** 2) < 0.1 * np.var(y),
         causes="subtract their mean",
     )

@@ -30,7 +30,8 @@ is 1. A run that diverges is done again with half the step size, unless one is g
 random, and blocks are drawn uniformly. The answer is the point with the smallest misfit among those after each pass,
 not the last one. The bisection of a projection starts from its last multiplier. Unless a step size is given, columns
 with a large mean or of uneven size are centered and scaled first, which changes no support and no exact solution. Where
-the steps no longer lower the misfit, least squares on the support and exchanges of its nodes finish the run.
+the steps no longer lower the misfit, least squares on the support and exchanges of its nodes finish the run; with
+a given step size the support stays, and the run has stalled if an exchange would improve it.
 
 Use it where the non-zeros of a signal are connected: a path, a region of an image, a module of a network. It then needs
 fewer measurements than methods that only know that the signal is sparse; where they are not connected, it fails. The
@@ -102,7 +103,7 @@ class GraphSignal(Result):
         return Quality("relative misfit", self.misfit, self.baseline, "the mean")
 
     def __str__(self) -> str:
-        advice = [] if self.success else [self.status.advice]
+        advice = [] if self.success or self.status.ending is Ending.STALLED else [self.status.advice]
         return self.summary(str(self.status), f"{len(self.support)} non-zeros", *advice)
 
 
@@ -173,14 +174,21 @@ def graph_sto_iht(
         for halvings in range(1, _HALVINGS + 1):
             if step_size is None and ending is Ending.DIVERGED:
                 x, ending, done = _run(*data, report, 0.5**halvings)
+    cause = ""
+    if ending is Ending.STALLED:
+        better = _exchanged(*data[:2], x, tail)
+        if step_size is None or np.array_equal(better != 0, x != 0):
+            x, ending = better, Ending.CONVERGED
+        else:
+            cause = "another support fits better; leave `step_size` out to find it"
     x = x * (size / unit) / units
     if ending is Ending.CONVERGED and results is not y:  # with noise, the weight of the mean matters
         x = _refitted(matrix / units, y, x != 0)[0] / units
     misfit, baseline = _norm(matrix @ x - y) / (_norm(y) or 1.0), _norm(y - y.mean()) / _norm(y) if np.ptp(y) else 1.0
-    support, cause = np.flatnonzero(x), ""
+    support = np.flatnonzero(x)
     if ending not in (Ending.DIVERGED, Ending.INTERRUPTED) and misfit > noise * baseline:
         ending, cause = Ending.POOR_FIT, f"{misfit / baseline:.2g} of the misfit of the mean, above noise={noise:g}"
-    if ending is not Ending.DIVERGED and not cause and len(support) >= n:
+    if ending not in (Ending.DIVERGED, Ending.POOR_FIT) and len(support) >= n:
         ending, cause = Ending.POOR_FIT, f"{len(support)} non-zeros can explain any {n} measurements"
     return GraphSignal(x, support, misfit, ended("graph_sto_iht", ending, done, cause), baseline)
 
@@ -236,7 +244,7 @@ def _run(
         if least < _PROGRESS * mark:
             mark, since = least, done
         if done - since >= _PATIENCE:
-            return _exchanged(A, y, best, tail), Ending.CONVERGED, done
+            return best, Ending.STALLED, done
         if report(done, f"relative misfit {least:.2g}"):
             return best, Ending.INTERRUPTED, done
     return best, Ending.STEP_LIMIT, passes
