@@ -8,7 +8,7 @@ import pytest
 
 from fallline import distributed as fd
 from fallline import federated as ff
-from units.harness import VARIANTS, check
+from units.harness import PLAIN, VARIANTS, check
 
 pytestmark = pytest.mark.slow
 
@@ -92,14 +92,19 @@ def cross_entropy(model, batch):
     return optax.softmax_cross_entropy_with_integer_labels(jax.vmap(model)(batch[0]), batch[1])
 
 
+@pytest.mark.filterwarnings("ignore:64-bit numbers")
 @pytest.mark.parametrize(("method", "depth"), [(ff.fed_avg, 0), (ff.fed_speed, 1), (ff.fed_loge, 1)])
-def test_a_classifier_from_random_weights(method, depth):
+def test_a_classifier_from_random_weights_is_as_good_as_on_standardized_columns(method, depth):
     start = eqx.nn.MLP(3, 3, 16, depth, key=jax.random.key(0))
+
+    def fitted(variant):
+        return ff.train(cross_entropy, start, clients_of(variant, CLASSES), method(), held_out=0)
+
+    def accuracy(variant, fit):
+        scores = jax.vmap(fit.common)(variant.values(TABLE.reshape(-1, 3)).astype(np.float32))
+        return np.mean(np.argmax(scores, axis=1) == CLASSES.ravel())
+
+    # The common head of FedLoGe is realigned at the end, which costs accuracy in any units.
+    least = accuracy(PLAIN, fitted(PLAIN)) - 0.05 if method is ff.fed_loge else 0.9
     for variant in RAW:
-
-        def is_right(fit, variant=variant):
-            scores = jax.vmap(fit.common)(variant.values(TABLE.reshape(-1, 3)).astype(np.float32))
-            return np.mean(np.argmax(scores, axis=1) == CLASSES.ravel()) > 0.9
-
-        clients = clients_of(variant, CLASSES)
-        check(variant, lambda clients=clients: ff.train(cross_entropy, start, clients, method(), held_out=0), is_right)
+        check(variant, lambda v=variant: fitted(v), lambda fit, v=variant: accuracy(v, fit) > least)

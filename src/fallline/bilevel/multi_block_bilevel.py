@@ -261,7 +261,7 @@ def _refreshed(problem: Any, state: BlocksState, is_due: Array) -> tuple[Metric 
         return None, 0
 
     def again() -> Any:
-        def one(metric: Metric, y: PyTree, data: PyTree) -> Metric | None:
+        def one(metric: Metric | None, y: PyTree, data: PyTree) -> Metric | None:
             return refreshed(metric, _slope(problem, state.x[0], data), y, True)[0]
 
         return jax.vmap(one)(state.metrics, state.x[1], problem.lower_data)

@@ -55,7 +55,7 @@ def in_users_units(z: Any, center: Any, scale: Any) -> np.ndarray:
 
 
 @eqx.filter_jit
-def _slopes(nodes: Sharded, v: Float[Array, "nodes d"], like: PyTree) -> tuple[Array, Array, Array]:
+def _slopes(nodes: Sharded, v: Float[Any, "nodes d"], like: PyTree) -> tuple[Array, Array, Array]:
     """The gradient of each node, and the losses and gradients of some of its rows."""
     count = min(nodes.largest, max(2, _ROWS // len(v)))
 
@@ -67,7 +67,7 @@ def _slopes(nodes: Sharded, v: Float[Array, "nodes d"], like: PyTree) -> tuple[A
 
 
 @eqx.filter_jit
-def _value(problem: Any, v: Float[Array, "nodes d"], like: PyTree) -> Float[Array, ""]:
+def _value(problem: Any, v: Float[Any, "nodes d"], like: PyTree) -> Float[Array, ""]:
     return len(v) * problem.value(stacked(v, like))
 
 

@@ -56,7 +56,7 @@ from ..core.result import Quality, Result
 from ..core.solver import with_array_numbers
 from ..core.status import Ending, Status
 from ..parts.scaling import column_scales, warn_if_unscaled
-from .federation import Answer, Method
+from .federation import Answer
 from .graphs import as_graph, components, graph_for
 from .lasso_checks import features_of, in_standard_units, in_users_units, lower_value, standardized
 from .node_problems import LinearLoss, node_of
@@ -215,11 +215,11 @@ class NetworkLasso(OnGraph):
         np.add.at(sums, labels, v)
         return (sums[labels] / np.bincount(labels)[labels, None]).astype(v.dtype), labels
 
-    def prepared(self, problem: Sharded, x: PyTree, rounds: int) -> tuple[Problem, PyTree, Method]:
+    def prepared(self, problem: Sharded, x: PyTree, rounds: int) -> tuple[Problem, PyTree, NetworkLasso]:
         solver, loss, dtype = self, problem.loss, trees.real_dtype(x)
         if self.standardize and not isinstance(loss, LinearLoss):
             raise InputError("standardize", True, "False, or a linear_loss, whose features are known")
-        if self.standardize:
+        if self.standardize and isinstance(loss, LinearLoss):
             scales = column_scales(features_of(problem))
             center = scales.center * (loss.kind != "one-class")  # which separates the rows from the origin
             problem = standardized(problem, dataclasses.replace(scales, center=center), dtype)

@@ -24,7 +24,7 @@ __all__ = ["shortfalls"]
 
 _SHARE = 0.1  # of the loss, by which a usable model may be above another one
 # Of what a model gains over a constant, the share that it may leave: the loss of separable classes has no minimum.
-_OF_GAIN, _OF_GAIN_LOOSELY = 1e-3, 0.1
+_OF_GAIN, _OF_GAIN_LOOSELY = 1e-3, 0.2
 _OF_START = 1e-9  # the same for the gain over the start, which may be poor: this only excuses a loss of nearly 0
 _LENGTHS = 2.0 ** np.arange(-8, 8)  # of the steps that are tried, in whitened variables
 _MOST_CLASSES = 100

@@ -66,7 +66,7 @@ def sample_of(problem: Clients, dtype: Any) -> Sample:
     chosen = np.sort(draw.permutation(taking_part)[: most // each])
     firsts, sizes = (np.asarray(a)[chosen] for a in problem.data)
     places = firsts[:, None] + np.array([np.resize(np.sort(draw.permutation(n)[:each]), each) for n in sizes])
-    weights = (np.arange(each) < sizes[:, None]) / np.minimum(sizes, each)[:, None]
+    weights: Any = (np.arange(each) < sizes[:, None]) / np.minimum(sizes, each)[:, None]
     shares = np.asarray(problem.weights, np.float64)[chosen]
     rows = jax.tree.map(lambda a: np.asarray(a)[places], problem.rows)
     return Sample(Batch(rows, weights.astype(dtype)), shares / shares.sum())
@@ -109,7 +109,7 @@ def conditioned(problem: Clients, x: PyTree, method: Any, sample: Sample) -> Con
 def is_small(problem: Clients, x: PyTree, sample: Sample) -> bool:
     """Whether the model is no network, and has so few parameters that the sample determines a matrix of them."""
     is_plain = all(a.dtype in (np.float32, np.float64) for a in jax.tree.leaves(x))
-    most = min(MOST_DENSE, np.count_nonzero(sample.batches.weights) // 2)
+    most = min(MOST_DENSE, int(np.count_nonzero(sample.batches.weights)) // 2)
     return is_plain and trees.flat_size(x) <= most and len(_layers(problem, x)) <= 1
 
 

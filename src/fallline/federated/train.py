@@ -307,7 +307,7 @@ def _judged(loss: Any, rebuild: Any, rows: list[PyTree], is_sound: Any, x0: PyTr
     """The clients' losses on these rows before, after, and after with the mean of the inputs; shape `(3, clients)`."""
     found = np.full((3, len(rows)), np.nan)
     if len(some := np.flatnonzero(is_sound & [length(own) > 0 for own in rows])):
-        problem = Clients(loss, [rows[i] for i in some]).of_arrays(x0, rebuild)
+        problem: Any = Clients(loss, [rows[i] for i in some]).of_arrays(x0, rebuild)
         found[:2, some] = _losses(problem, x0, answer.common, answer.personal, some)
         if (blind := with_mean_inputs(problem.rows)) is not None:
             problem = eqx.tree_at(lambda p: p.rows, problem, jax.device_put(blind))

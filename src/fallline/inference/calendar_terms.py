@@ -23,11 +23,11 @@ class Terms(NamedTuple):
     season: int | None = None
 
     @property
-    def count(self) -> int:
+    def size(self) -> int:
         """Their coefficients."""
         return self.trend + (self.season or 1) - 1
 
-    def at(self, times: Any) -> Float[np.ndarray, "times count"]:
+    def at(self, times: Any) -> Float[np.ndarray, "times size"]:
         """Their columns: the time, and whether it is at each place of the period but the first."""
         places = times[:, None] % (self.season or 1) == np.arange(1, self.season or 1)
         return np.column_stack([times[:, None][:, : int(self.trend)], places]).astype(float)

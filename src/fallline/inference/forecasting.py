@@ -117,7 +117,7 @@ class Forecast(Predictive):
         rows = {"": ["median", "90% from", "to"], **self.table()}
         width = max(len(cell) for row in rows.values() for cell in row) + 2
         lines = [f"{name:8}" + "".join(cell.rjust(width) for cell in row) for name, row in rows.items()]
-        if self.terms.count:
+        if self.terms.size:
             lines.append(f"The model has {self.terms}.")
         if self.plug_in is not None:
             lines.append(str(self.backtest or TOO_SHORT))
@@ -229,13 +229,13 @@ def backtest(
         check_count("window", window, _shortest(lags))
     terms = _terms(y[-int(window or 0) :], lags, trend, season)[0]
     if (found := _backtest(y, steps, lags, terms, level, window, _DRAWS)) is None:
-        first = int(window or _shortest(lags) + terms.count + 5)
+        first = int(window or _shortest(lags) + terms.size + 5)
         raise InputError("y", f"{len(y)} values", f"at least {first + steps}, with noise in the first {first}")
     return found
 
 
 def _backtest(y: Any, steps: int, lags: Any, terms: Terms, level: float, window: Any, draws: int) -> Backtest | None:
-    first, random, found = int(window or _shortest(lags) + terms.count + 5), np.random.default_rng(0), []
+    first, random, found = int(window or _shortest(lags) + terms.size + 5), np.random.default_rng(0), []
     low, high = tails(level)
     for end in range(first, len(y) - steps + 1)[-_ORIGINS:]:
         past = y[end - first if window else 0 : end]
@@ -262,7 +262,7 @@ def _terms(y: Any, lags: Any, trend: Any, season: Any) -> tuple[Terms, list[str]
     if not (finds_season := isinstance(season, str) and season == "auto") and season is not None:
         check_count("season", season, 2)
     terms = Terms(not finds_trend and bool(trend), None if finds_season or season is None else int(season))
-    if len(y) < (least := _shortest(lags) + terms.count):
+    if len(y) < (least := _shortest(lags) + terms.size):
         raise InputError("y", f"{len(y)} values", f"at least {least} for these lags and {terms}")
     if len(y) < least + 3 or not (plain := _regression(y, lags, terms)).sigma > 1e-14 * np.abs(y).max():
         return terms, []
@@ -288,7 +288,7 @@ def _fit(y: Any, lags: Any, terms: Terms) -> Regression:
     fit = _regression(y, lags, terms)
     if fit.sigma <= 1e-14 * np.abs(y).max():
         raise InputError("y", "a series that its own past explains exactly", "one with some noise")
-    if len(fit.root) <= len(lags) + terms.count:
+    if len(fit.root) <= len(lags) + terms.size:
         raise InputError("y", "a series whose earlier values are constant or repeat exactly", "one with more noise")
     return fit
 

@@ -404,7 +404,7 @@ def niw_meta(
         change = float(run.measures["change"])
         warn(f"EM still changes by {change:.2g}: raise `steps`, unless a spread tends to 0 or the loss is not smooth")
     prior = LearntPrior(_prior(run.x), run, functools.partial(_shaped, x, rebuild), trace, is_exact, is_full)
-    if lengths is None or is_traced((run.status, source)):
+    if callable(tasks) or is_traced((run.status, source)):
         return prior
     causes = causes_in(tasks, lambda tasks: [as_task("tasks", task) for task in tasks], trees.real_dtype(x))
     of_units = () if prior.success else (f"{cause}: standardize the columns" for cause in causes.of_units)
