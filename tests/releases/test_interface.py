@@ -35,6 +35,7 @@ ADAPTED = {
     "1e5e96e": {
         ":Calls",
         ":Calls.cost",
+        ":Checkpoint.load",
         ":Progress",
         ":Solution",
         ":last_iterate",
@@ -44,6 +45,7 @@ ADAPTED = {
         "problems:coded_diffraction",
         "problems:missing_entries",
     },
+    "7e26f2f": {":Checkpoint.load"},
 }
 
 # Results with a field inserted among the optional ones: their constructors hold by keyword only.

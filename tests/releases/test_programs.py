@@ -282,3 +282,12 @@ def test_the_keys_of_show(capsys):
     assert "regret O(√T)" in shown["guarantee"]
     assert "convex" in shown["assumptions"]
     assert shown["departures"].startswith("Departures: none")
+
+
+def test_a_checkpoint_is_loaded_by_its_header(tmp_path):
+    checkpoint = fl.Checkpoint(tmp_path)
+    checkpoint.save(3, {"x": np.arange(2.0)}, {"run": "a"})
+    with deprecated("read_checkpoint"):
+        assert checkpoint.load({"run": "a"})["['x']"].tolist() == [0, 1]
+        with pytest.raises(fl.InputError, match="its run is different"):
+            checkpoint.load({"run": "b"})

@@ -142,12 +142,28 @@ def _choose_solver(choose: Function, name: str, chosen: Mapping[str, Any], *args
     return choose(name, chosen, *args, **kwargs)
 
 
+def _load_arrays(function: Function, checkpoint: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """`Checkpoint.load(about)` gave the arrays of the newest file, if its header had the entries of `about`."""
+    if not (args or kwargs):
+        return function(checkpoint)
+    about = _named("about", args, kwargs)["about"]
+    warn("Checkpoint.load(about)", "fallline.read_checkpoint(folder)")
+    if not (files := checkpoint.files()):
+        return None
+    arrays, found = load("core.checkpoint:read_arrays")(files[-1])[:2]
+    if differs := [name for name in about if found.get(name) != about[name]]:
+        expected = f"a folder of the same run; its {differs[0]} is different"
+        raise load("core.errors:InputError")("checkpoint", checkpoint.folder, expected)
+    return arrays
+
+
 # "module:function", "module:Class" or "module:Class.method", in the module that defines it: the adapter.
 CALL_FORMS: dict[str, Function] = {
     "claims.claim:Claim": _claim,
     "cli.target:choose_solver": _choose_solver,
     "core.calls:Calls": _calls,
     "core.calls:Calls.cost": _cost,
+    "core.checkpoint:Checkpoint.load": _load_arrays,
     "core.optimizer:optimizer": _optimizer,
     "core.progress:Progress": _with_measures("Progress", _PROGRESS, state=lambda: None, problem=None, solver=None),
     "core.solution:Solution": _with_measures("Solution", _SOLUTION),

@@ -56,7 +56,7 @@ class Solution(eqx.Module, Result):
     uncertainty: Any = eqx.field(static=True, default=None)
     minima: tuple[Any, ...] = eqx.field(static=True, default=())
     lanes: tuple[str, ...] = eqx.field(static=True, default=())
-    warnings: tuple[str, ...] = eqx.field(static=True, default=())
+    warnings: tuple[str, ...] = eqx.field(static=True, default=(), kw_only=True)
 
     @property
     def quality(self) -> Quality | None:
