@@ -6,6 +6,11 @@ mention a module or a name that has since moved again.
 
 # "module:old": "module:new". A name that a package exported too needs a second row, for the package.
 NAMES: dict[str, str] = {
+    "clustering.simple_binary_classification:Level": "clustering.sign_patterns:Level",
+    "clustering.simple_binary_classification:count": "clustering.sign_patterns:count",
+    "clustering.simple_binary_classification:membership": "clustering.sign_patterns:membership",
+    "clustering.simple_binary_classification:numbered": "clustering.sign_patterns:numbered",
+    "clustering.simple_binary_classification:scored": "clustering.sign_patterns:scored",
     "certification.newton_step:Lower": "certification.value_search:Lower",
     "certification.newton_step:falls_forever": "certification.value_search:falls_forever",
     "certification.newton_step:lower_value": "certification.value_search:lower_value",

@@ -25,7 +25,7 @@ from ..core.errors import InputError, check_count, check_flag
 from ..parts.k_means import KMeans, k_means_plus_plus
 from ..parts.scaling import ColumnScales, column_scales, warn_if_unscaled
 from .power_k_means import power_k_means
-from .simple_binary_classification import Level, count, scored
+from .sign_patterns import Level, count, scored
 from .transductive_few_shot import transductive_few_shot
 
 __all__ = ["PowerKMeans", "SimpleBinaryClassifier", "TransductiveFewShot"]

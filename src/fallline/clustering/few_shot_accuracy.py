@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, TypedDict, Unpack
 
 import jax
 import numpy as np
@@ -14,7 +14,21 @@ from .transductive_few_shot import as_labels, transductive_few_shot
 __all__ = ["few_shot_accuracy"]
 
 
-def few_shot_accuracy(X: Any, y: Any, **options: Any) -> float:
+class FewShotOptions(TypedDict, total=False):
+    """The keyword arguments of `transductive_few_shot`."""
+
+    classes: int | None
+    prototypes: str
+    smoothness: float
+    neighbors: int
+    center: Any
+    directions: bool
+    corrected: bool
+    standardize: bool | None
+    steps: int
+
+
+def few_shot_accuracy(X: Any, y: Any, **options: Unpack[FewShotOptions]) -> float:
     """The share of the labeled points that get their class when their label is hidden, one of each class at a time.
 
     Chance alone gives 1 / classes. With few labels it is a rough number: of 25 it has a standard error up to 0.1.

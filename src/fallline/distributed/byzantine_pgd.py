@@ -43,7 +43,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Unpack
 
 import jax
 import jax.numpy as jnp
@@ -59,7 +59,7 @@ from ..parts.control import in_place
 from ..parts.sampling import uniform_ball
 from .aggregators import Aggregator
 from .codecs import Plain
-from .round import Round, RoundState
+from .round import Round, RoundOptions, RoundState
 from .rules import Adopt, Gradient
 
 __all__ = ["ball_marginal", "byzantine_pgd", "theory_parameters"]
@@ -166,7 +166,7 @@ def byzantine_pgd(
     distance: float,
     patience: int = 50,
     attempts: int = 10,
-    **options: Any,
+    **options: Unpack[RoundOptions],
 ) -> ByzantinePGD:
     """ByzantinePGD (Yin et al. 2019, Algorithm 1), a solver of `Sharded` problems; needs a random key.
 

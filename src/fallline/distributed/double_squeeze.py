@@ -27,7 +27,7 @@ memories may grow until the run diverges. For momentum or Adam build the `Round`
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Unpack
 
 import optax
 
@@ -35,13 +35,15 @@ from ..core.errors import check_positive
 from .aggregators import Mean
 from .codecs import Codec, Signs
 from .feedback import ErrorFeedback
-from .round import Round
+from .round import Round, RoundOptions
 from .rules import Gradient, Step
 
 __all__ = ["double_squeeze"]
 
 
-def double_squeeze(step_size: float | Callable[[Any], Any], codec: Codec | None = None, **options: Any) -> Round:
+def double_squeeze(
+    step_size: float | Callable[[Any], Any], codec: Codec | None = None, **options: Unpack[RoundOptions]
+) -> Round:
     """DoubleSqueeze (Tang et al. 2019, Algorithm 1), a solver of `Sharded` problems.
 
     **Arguments:**

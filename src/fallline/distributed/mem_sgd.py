@@ -33,7 +33,7 @@ you do not need the average, build the `Round` yourself as in `mem_sgd`.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Unpack
 
 import equinox as eqx
 import optax
@@ -46,7 +46,7 @@ from ..parts.averaging import Averaged
 from .aggregators import Total
 from .codecs import Codec, Plain, RandomK, TopK
 from .feedback import ErrorFeedback
-from .round import Round, codec_of
+from .round import Round, RoundOptions, codec_of
 from .rules import Gradient, Step
 from .sharded import Sharded
 
@@ -100,7 +100,7 @@ def mem_sgd(
     strong_convexity: float | None = None,
     shift: float | None = None,
     gamma: float = 2.0,
-    **options: Any,
+    **options: Unpack[RoundOptions],
 ) -> MemSGD:
     """Mem-SGD (Stich et al. 2018, Algorithms 1 and 2), a solver of `Sharded` problems.
 

@@ -39,7 +39,7 @@ step in the metric of the losses lowers its objective by 1%.
 from __future__ import annotations
 
 import dataclasses
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple, TypedDict, Unpack
 
 import equinox as eqx
 import jax
@@ -331,8 +331,23 @@ _value = eqx.filter_jit(Coupled.value)
 _first = eqx.filter_jit(lambda solver, problem, x: solver.init(problem, x, key=None).admm)
 
 
+class LassoOptions(TypedDict, total=False):
+    """The keyword arguments of `network_lasso`."""
+
+    log_scale: float | None
+    tolerance: float
+    local_steps: int
+    standardize: bool
+
+
 def network_lasso_path(
-    problem: Sharded, x0: PyTree, strengths: Any, graph: Any = None, *, rounds: int = 2000, **options: Any
+    problem: Sharded,
+    x0: PyTree,
+    strengths: Any,
+    graph: Any = None,
+    *,
+    rounds: int = 2000,
+    **options: Unpack[LassoOptions],
 ) -> list[Clustered]:
     """The network lasso for each strength in turn, from separate models to one; a run begins where the last one ended.
 

@@ -18,7 +18,7 @@ messages.
 from __future__ import annotations
 
 import dataclasses
-from typing import Any, ClassVar
+from typing import Any, ClassVar, TypedDict
 
 import equinox as eqx
 import jax
@@ -73,6 +73,16 @@ class RoundState(State):
     downlink: Float[Array, "b s"] | None
     server: PyTree
     reads: PyTree
+
+
+class RoundOptions(TypedDict, total=False):
+    """The keyword arguments of `Round` that the named methods pass on."""
+
+    channel: Channel | None
+    attack: Attack | None
+    reads: StaleReads | None
+    blocks: int
+    exchange: str
 
 
 class Round(Solver):

@@ -36,7 +36,7 @@ exactly zero, as for an inactive ReLU unit, votes for +1 and changes the model: 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Unpack
 
 import jax.numpy as jnp
 import optax
@@ -47,7 +47,7 @@ from ..core.inputs import as_floats
 from ..core.optimizer import optimizer
 from .aggregators import Majority
 from .codecs import Signs
-from .round import Round
+from .round import Round, RoundOptions
 from .rules import Momentum, Step
 
 __all__ = ["density", "sign_failure_bound", "sign_sgd_majority_vote", "signal_to_noise"]
@@ -59,7 +59,11 @@ def decayed_step(learning_rate: Any, weight_decay: Any) -> optax.GradientTransfo
 
 
 def sign_sgd_majority_vote(
-    step_size: float | Callable[[Any], Any], beta: float = 0.9, *, weight_decay: float = 0.0, **options: Any
+    step_size: float | Callable[[Any], Any],
+    beta: float = 0.9,
+    *,
+    weight_decay: float = 0.0,
+    **options: Unpack[RoundOptions],
 ) -> Round:
     """signSGD or Signum with majority vote (Bernstein et al. 2019, Algorithm 1), a solver of `Sharded` problems.
 

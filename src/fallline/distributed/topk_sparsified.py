@@ -32,7 +32,7 @@ bounded.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Unpack
 
 import equinox as eqx
 import jax
@@ -49,7 +49,7 @@ from ..core.stopping import StoppingRule
 from .aggregators import Mean
 from .codecs import Plain, TopK
 from .feedback import ErrorFeedback
-from .round import Round, RoundState
+from .round import Round, RoundOptions, RoundState
 from .rules import Adopt, Gradient, Step
 from .sharded import Sharded
 
@@ -57,7 +57,11 @@ __all__ = ["DenseShadow", "dense_shadow", "topk_sparsified"]
 
 
 def topk_sparsified(
-    step_size: float | Callable[[Any], Any], k: int | None = None, *, density: float | None = None, **options: Any
+    step_size: float | Callable[[Any], Any],
+    k: int | None = None,
+    *,
+    density: float | None = None,
+    **options: Unpack[RoundOptions],
 ) -> Round:
     """TopK SGD (Alistarh et al. 2018, Algorithm 1), a solver of `Sharded` problems.
 

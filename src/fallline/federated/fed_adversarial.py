@@ -28,7 +28,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Unpack
 
 import equinox as eqx
 import jax
@@ -40,7 +40,7 @@ from ..core.calls import Calls
 from ..core.errors import InputError, check_count, check_nonnegative, check_positive
 from ..distributed.sharded import Batch
 from ..parts.attack import worst_inputs
-from .local import FedAvg, Visit, as_box, settings
+from .local import FedAvg, LocalOptions, Visit, as_box, settings
 
 __all__ = ["fed_adversarial"]
 
@@ -99,7 +99,7 @@ def fed_adversarial(
     attack_step_size: float | None = None,
     box: tuple[float, float] | None = None,
     adversary: Callable[..., Array] | None = None,
-    **options: Any,
+    **options: Unpack[LocalOptions],
 ) -> FedAdversarial:
     """Federated adversarial learning (Li et al. 2023), a method for `train`.
 

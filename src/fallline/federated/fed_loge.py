@@ -31,7 +31,7 @@ A held-out row of a class that its client has never seen has a loss of about 30,
 
 from __future__ import annotations
 
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple, Unpack
 
 import equinox as eqx
 import jax
@@ -47,7 +47,7 @@ from ..distributed.client import Client, descend
 from ..distributed.federation import Network, Reply
 from ..distributed.sharded import Batch, Sharded
 from .clients import layers
-from .local import FedAvg, Visit, settings
+from .local import FedAvg, LocalOptions, Visit, settings
 
 __all__ = ["fed_loge", "sparse_classifier"]
 
@@ -176,7 +176,7 @@ def fed_loge(
     norm: float = 1.0,
     aligned_norm: float = 1.7,
     head_rate: float = 0.1,
-    **options: Any,
+    **options: Unpack[LocalOptions],
 ) -> FedLoGe:
     """FedLoGe (Xiao et al. 2024), a method for `train`: its `x` has the clients' models, and `common` the common one.
 

@@ -31,7 +31,7 @@ leaves the answer some way from the optimum, in proportion to ρ: for an exact o
 from __future__ import annotations
 
 import math
-from typing import Any
+from typing import Any, Unpack
 
 import equinox as eqx
 import jax
@@ -45,7 +45,7 @@ from ..core.errors import InputError, check_choice, check_flag, check_nonnegativ
 from ..distributed.client import Client, at_round
 from ..distributed.federation import Heard
 from ..distributed.sharded import Batch, Sharded
-from .local import FedAvg, Visit, settings
+from .local import FedAvg, LocalOptions, Visit, settings
 
 __all__ = ["fed_speed"]
 
@@ -111,7 +111,7 @@ def fed_speed(
     relaxation: float = 0.0,
     corrected: bool = True,
     server: str = "all",
-    **options: Any,
+    **options: Unpack[LocalOptions],
 ) -> FedSpeed:
     """FedSpeed (Sun et al. 2023), a method for `train`.
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Unpack
 
 import equinox as eqx
 import jax
@@ -15,7 +15,7 @@ from ..core.calls import Calls
 from ..core.errors import check_count, check_positive
 from ..distributed.federation import left_open
 from ..distributed.sharded import Batch
-from .local import FedAvg, Visit, settings
+from .local import FedAvg, LocalOptions, Visit, settings
 
 __all__ = ["fed_zo"]
 
@@ -42,7 +42,9 @@ class FedZO(FedAvg):
         return Calls(local_value=1 + min(self.directions, trees.flat_size(x)))
 
 
-def fed_zo(step_size: Any = None, directions: int = 20, *, radius: float | None = None, **options: Any) -> FedZO:
+def fed_zo(
+    step_size: Any = None, directions: int = 20, *, radius: float | None = None, **options: Unpack[LocalOptions]
+) -> FedZO:
     """FedZO, a method for `train` that never differentiates the loss: g = d/q Σ u (f(y + μu) − f(y))/μ on each batch.
 
     **Arguments:**

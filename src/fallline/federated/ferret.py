@@ -30,7 +30,7 @@ Use it where uploading is what costs, and a noisy step does no harm. With error 
 from __future__ import annotations
 
 import math
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Unpack
 
 import equinox as eqx
 import jax
@@ -44,7 +44,7 @@ from ..core.problem import Problem
 from ..distributed.federation import Network
 from ..distributed.sharded import Sharded
 from .directions import budgets, decode, encode
-from .local import FedAvg, Visit, settings
+from .local import ClientOptions, FedAvg, Visit, settings
 
 __all__ = ["ferret"]
 
@@ -111,7 +111,7 @@ def ferret(
     momentum: float = 0.0,
     blockwise: bool = False,
     redrawn: bool = True,
-    **options: Any,
+    **options: Unpack[ClientOptions],
 ) -> Ferret:
     """Ferret (Shu et al. 2025), a method for `train`. A simulation draws the directions once for all clients.
 

@@ -30,7 +30,7 @@ layers nothing is left to learn with, and the answer says so. The server holds i
 
 from __future__ import annotations
 
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple, Unpack
 
 import equinox as eqx
 import jax
@@ -44,7 +44,7 @@ from ..distributed.client import Client
 from ..distributed.federation import FederationState, Network, Reply
 from ..distributed.sharded import Sharded
 from .clients import inputs_of_layers, layers
-from .local import FedAvg, settings
+from .local import FedAvg, LocalOptions, settings
 
 __all__ = ["fot"]
 
@@ -156,7 +156,7 @@ def fot(
     threshold: float | None = None,
     increment: float = 0.0,
     sketch_size: int | None = None,
-    **options: Any,
+    **options: Unpack[LocalOptions],
 ) -> FOT:
     """Federated orthogonal training (Bakman et al. 2024), a method for `train`, which is called once for each task.
 

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Callable
-from typing import Any, NamedTuple
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple, TypedDict, Unpack
 
 import equinox as eqx
 import jax
@@ -187,6 +187,30 @@ def as_box(box: Any) -> tuple[float, float] | None:
     return float(ends[0]), float(ends[1])
 
 
+class SamplingOptions(TypedDict, total=False):
+    """The keyword arguments of `fed_avg` that every method with local steps takes."""
+
+    sampled: int | None
+
+
+class ServerOptions(SamplingOptions, total=False):
+    """The same, with the step size of the server."""
+
+    server_step_size: Any
+
+
+class ClientOptions(SamplingOptions, total=False):
+    """The keyword arguments of `fed_avg` that concern the clients."""
+
+    local_steps: int
+    epochs: float | None
+    optimizer: Callable[[Any], optax.GradientTransformation]
+
+
+class LocalOptions(ClientOptions, ServerOptions):
+    """All keyword arguments of `fed_avg`."""
+
+
 def fed_avg(
     step_size: Any = None,
     *,
@@ -225,7 +249,7 @@ def fed_avg(
 
 
 def settings(
-    step_size: Any, options: dict[str, Any], without: tuple[str, ...] = (), with_units: tuple[Any, ...] = ()
+    step_size: Any, options: Mapping[str, Any], without: tuple[str, ...] = (), with_units: tuple[Any, ...] = ()
 ) -> dict[str, Any]:
     """The fields of `FedAvg` for a subclass, from options as `fed_avg` takes them, but for those in `without`.
 
@@ -237,7 +261,7 @@ def settings(
     return {**vars(base), "measured": base.measured and left_open(None, *with_units)}
 
 
-def fed_prox(step_size: Any = None, proximal: float | None = None, **options: Any) -> FedProx:
+def fed_prox(step_size: Any = None, proximal: float | None = None, **options: Unpack[LocalOptions]) -> FedProx:
     """FedProx: the clients minimize f_i(y) + μ/2 ‖y − x‖², which keeps them near the server's model.
 
     **Arguments:** `proximal` — μ, by default 0.1 in the variables of the steps; if it is given, these are the model's.
@@ -250,7 +274,7 @@ def fed_prox(step_size: Any = None, proximal: float | None = None, **options: An
     return FedProx(**fields, proximal=1.0 * proximal)
 
 
-def scaffold(step_size: Any = None, **options: Any) -> Scaffold:
+def scaffold(step_size: Any = None, **options: Unpack[LocalOptions]) -> Scaffold:
     """SCAFFOLD: the clients step along g − c_i + c, where c_i is their mean gradient in their last round.
 
     **Arguments:** as for `fed_avg`, which names the errors too, without `optimizer`. Messages are twice as long.
@@ -261,7 +285,7 @@ def scaffold(step_size: Any = None, **options: Any) -> Scaffold:
     return Scaffold(**settings(step_size, options, without=("optimizer",)))
 
 
-def fed_nova(step_size: Any = None, epochs: float = 1.0, **options: Any) -> FedNova:
+def fed_nova(step_size: Any = None, epochs: float = 1.0, **options: Unpack[ServerOptions]) -> FedNova:
     """FedNova: a client's change is divided by its number of steps, so that taking more steps gives it no more weight.
 
     **Arguments:** as for `fed_avg`, which names the errors too, without `optimizer` and `local_steps`.

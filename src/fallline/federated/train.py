@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Unpack
 
 import equinox as eqx
 import jax
@@ -14,7 +14,8 @@ from jaxtyping import Float, PyTree
 
 from ..core import inputs, loop, trees
 from ..core.calls import Calls
-from ..core.errors import InputError, check_choice, check_count, check_fraction, guard, warn
+from ..core.errors import InputError, check_count, check_fraction, guard, warn
+from ..core.options import LoopOptions, check_options
 from ..core.result import Quality, Result
 from ..core.setup import check_key
 from ..core.solver import Solver, with_array_numbers
@@ -33,7 +34,6 @@ from .variables import Variables
 
 __all__ = ["Trained", "default_weights", "train"]
 
-_OF_MINIMIZE = ("stop", "record", "every", "callback", "checkpoint", "progress")
 _FAILED = (Ending.DIVERGED, Ending.POOR_FIT)
 
 
@@ -156,7 +156,7 @@ def train(
     held_out: float | Sequence[PyTree] = 0.2,
     weights: Any = None,
     key: Any = 0,
-    **options: Any,
+    **options: Unpack[LoopOptions],
 ) -> Trained:
     """Train a model on data that stay with their owners, simulated on one device.
 
@@ -184,8 +184,7 @@ def train(
     if not isinstance(method, Solver):
         raise InputError("method", trees.describe(method), "a method such as fed_avg() or fed_speed()")
     check_count("rounds", rounds, 1)
-    for name in options:
-        check_choice("option", name, _OF_MINIMIZE)
+    check_options(options)
     key, (x, rebuild) = check_key(key, "train"), inputs.split(x0)
     training, testing = _divided(clients, held_out)
     is_sound = np.array([is_finite(own) for own in zip(training, testing, strict=True)])

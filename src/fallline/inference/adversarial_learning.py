@@ -36,7 +36,7 @@ no gradient where the critic is sure that a sample is generated; `noise` helps t
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Unpack
 
 import equinox as eqx
 import numpy as np
@@ -44,6 +44,7 @@ from jaxtyping import Array
 
 from ..core import trees
 from ..core.errors import InputError, check_choice, check_nonnegative
+from ..core.options import WatchOptions
 from ..parts.balancing import outlier_warnings
 from ..parts.generators import generator
 from .critic import Units, as_rows, check_size, play, warned
@@ -53,6 +54,18 @@ from .joint_matching import AdversarialModel, Gaussian, Implicit, JointMatching
 __all__ = ["alice", "gan", "symmetric_vae"]
 
 _FORMS = ("explicit", "implicit")
+
+
+class TrainingOptions(WatchOptions, total=False):
+    """How the networks are trained; `alice` describes the entries."""
+
+    critic: Any
+    noise: float
+    critic_steps: int
+    generator_steps: int
+    batch_size: int
+    learning_rate: float
+    steps: int
 
 
 def alice(
@@ -70,7 +83,7 @@ def alice(
     width: int = 64,
     hidden: int = 2,
     key: Array | int = 0,
-    **training: Any,
+    **training: Unpack[TrainingOptions],
 ) -> AdversarialModel:
     """Learn a generator of samples like `x`, and an encoder whose codes give them back (Li et al. 2017).
 
@@ -118,7 +131,7 @@ def symmetric_vae(
     width: int = 64,
     hidden: int = 2,
     key: Array | int = 0,
-    **training: Any,
+    **training: Unpack[TrainingOptions],
 ) -> AdversarialModel:
     """Learn a normal decoder and encoder by the symmetric KL divergence of their joint laws (Chen et al. 2018).
 
@@ -149,7 +162,7 @@ def gan(
     width: int = 64,
     hidden: int = 2,
     key: Array | int = 0,
-    **training: Any,
+    **training: Unpack[TrainingOptions],
 ) -> AdversarialModel:
     """Learn a generator without an encoder: a GAN (Goodfellow et al. 2014), or with another `loss` an f-GAN.
 

@@ -21,7 +21,8 @@ from jaxtyping import Array, Float, PyTree
 
 from ..core import inputs, loop, trees
 from ..core.calls import Calls
-from ..core.errors import InputError, RunError, check_choice, check_count, check_positive, is_traced, warn
+from ..core.errors import InputError, RunError, check_count, check_positive, is_traced, warn
+from ..core.options import WatchOptions, check_options
 from ..core.problem import Problem
 from ..core.result import Quality, Result
 from ..core.solution import Solution
@@ -163,8 +164,7 @@ def play(
     """
     check_positive("learning_rate", learning_rate)
     check_size("steps", steps, 1, 2**31 - 1)
-    for name in options:
-        check_choice("options", name, ("callback", "checkpoint", "progress"))
+    check_options(options, WatchOptions, "options")
     x, rebuild = inputs.split(players, name="networks")
     game, solver = dataclasses.replace(game, rebuild=rebuild), Turns(float(learning_rate), int(steps), turns)
     run = loop.run(game, x, solver, steps=steps, stop=None, every=50, key=int(rng.integers(2**31)), **options)

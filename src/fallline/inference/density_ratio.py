@@ -11,7 +11,7 @@ import dataclasses
 import functools
 import math
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Unpack
 
 import equinox as eqx
 import jax
@@ -25,6 +25,7 @@ from ..core import trees
 from ..core.errors import InputError, check_choice, in_one_line
 from ..core.inputs import as_floats
 from ..core.memory import check_allocation
+from ..core.options import WatchOptions
 from ..core.result import Quality, Result
 from ..core.status import Ending, Status
 from ..parts.balancing import outlier_warnings
@@ -189,7 +190,7 @@ def log_ratio(
     learning_rate: float | None = None,
     steps: int = 1000,
     key: Array | int = 0,
-    **options: Any,
+    **options: Unpack[WatchOptions],
 ) -> LogRatio:
     """Learn log q/p from samples `x` of q and `y` of p, by telling them apart (Chen et al. 2018).
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any, ClassVar
 
 import equinox as eqx
@@ -13,14 +13,12 @@ from jaxtyping import Array, Float, PyTree
 
 from ..core import loop, trees
 from ..core.calls import Calls
-from ..core.errors import check_choice, is_traced, warn
+from ..core.errors import is_traced, warn
 from ..core.problem import Problem
 from ..core.solution import Solution
 from ..core.solver import Solver
 from ..core.status import Ending
 from ..core.tracing.program import Program, trace
-
-_OF_MINIMIZE = ("stop", "record", "every", "callback", "checkpoint", "progress")
 
 
 class Traced(eqx.Module):
@@ -71,12 +69,6 @@ class ExpectedLoss(Problem):
 
     def minibatch(self, x: PyTree, key: Array) -> tuple[Float[Array, ""], PyTree]:
         return jax.value_and_grad(lambda x: self.estimate(x, key))(x)
-
-
-def check_options(options: Mapping[str, Any]) -> None:
-    """Refuse what a driver cannot pass on to `minimize`."""
-    for name in options:
-        check_choice("option", name, _OF_MINIMIZE)
 
 
 def descend(problem: Problem, x: PyTree, solver: Solver, steps: int, key: Array, **options: Any) -> Solution:

@@ -40,7 +40,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Unpack
 
 import equinox as eqx
 import jax
@@ -54,6 +54,7 @@ from ..core import trees
 from ..core.errors import InputError, check_choice, check_flag, check_positive, in_one_line
 from ..core.inputs import as_floats
 from ..core.memory import check_allocation
+from ..core.options import WatchOptions
 from ..core.result import Result
 from ..parts.balancing import outlier_warnings
 from ..parts.generators import generator
@@ -94,7 +95,7 @@ def critic_distance(
     steps: int = _STEPS,
     standardize: bool = False,
     key: Array | int = 0,
-    **options: Any,
+    **options: Unpack[WatchOptions],
 ) -> CriticDistance:
     """W_F: train a fresh critic on half of two samples and measure on the other half (Bai, Ma and Risteski 2019).
 
@@ -204,6 +205,18 @@ class SmoothedCriticDistance(Result):
         return self.summary(f"smoothed distance {self.value:.3g}, at the noise {self.noise:g}")
 
 
+class CriticOptions(WatchOptions, total=False):
+    """The keyword arguments of `critic_distance`."""
+
+    bound: float
+    components: int
+    layers: int
+    slope: float
+    starts: int
+    steps: int
+    standardize: bool
+
+
 def smoothed_critic_distance(
     generated: Any,
     real: Any,
@@ -212,7 +225,7 @@ def smoothed_critic_distance(
     noises: Sequence[float] = (0.003, 0.03, 0.1, 0.3),
     standardize: bool = False,
     key: Array | int = 0,
-    **settings: Any,
+    **settings: Unpack[CriticOptions],
 ) -> SmoothedCriticDistance:
     """min_β (W_F(p ∗ N(0, β²), q ∗ N(0, β²)) + β log(1/β))^½, for laws without a density (Bai, Ma and Risteski 2019).
 

@@ -38,7 +38,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections.abc import Callable, Sequence
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Unpack
 
 import equinox as eqx
 import jax
@@ -51,6 +51,7 @@ from ..core import inputs, trees
 from ..core.calls import Calls
 from ..core.errors import InputError, RunError, check_choice, check_count, check_positive, guard, is_traced, warn
 from ..core.optimizer import optimizer
+from ..core.options import LoopOptions, check_options
 from ..core.problem import Problem
 from ..core.result import Quality, Result
 from ..core.setup import check_key
@@ -58,7 +59,7 @@ from ..core.solution import Solution
 from ..core.solver import Solver, State
 from ..core.status import OWN_TEST, Ending, Status
 from ..parts.column_causes import causes_in
-from .expected_loss import ExpectedLoss, Traced, check_options, descend, last_quarter
+from .expected_loss import ExpectedLoss, Traced, descend, last_quarter
 from .local_posterior import Gaussian, Langevin, Loss, Quadratic, langevin, laplace
 from .tasks import as_stack, as_stream, as_task, count_rows
 
@@ -346,7 +347,7 @@ def niw_meta(
     solver: Solver | None = None,
     steps: int = 1500,
     key: Any = 0,
-    **options: Any,
+    **options: Unpack[LoopOptions],
 ) -> LearntPrior:
     """Learn a Gaussian prior over the parameters of a model from many tasks.
 

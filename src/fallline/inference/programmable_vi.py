@@ -39,7 +39,7 @@ import dataclasses
 import functools
 import math
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, Unpack
 
 import jax
 import jax.numpy as jnp
@@ -51,13 +51,14 @@ from ..core import inputs, trees
 from ..core.debugging import allows_nonfinite
 from ..core.errors import FalllineError, InputError, RunError, check_count, in_one_line
 from ..core.optimizer import optimizer
+from ..core.options import LoopOptions, check_options
 from ..core.result import Quality, Result
 from ..core.setup import check_key
 from ..core.solution import Solution
 from ..core.solver import Solver
 from ..core.status import Ending, Status
 from .choices import Run, Strategy, as_strategies, load_numpyro
-from .expected_loss import ExpectedLoss, Traced, check_options, descend, last_quarter
+from .expected_loss import ExpectedLoss, Traced, descend, last_quarter
 from .objectives import Program, coupled_sites, elbo, iwelbo, resample
 from .refinement import Refinement
 from .surrogate_program import expectation, mapped, plates_with_choices
@@ -246,7 +247,7 @@ def fit(
     solver: Solver | None = None,
     steps: int = 2000,
     key: Any = 0,
-    **options: Any,
+    **options: Unpack[LoopOptions],
 ) -> VariationalFit:
     """Fit the parameters of a NumPyro guide and model by maximizing a variational objective.
 

@@ -39,7 +39,7 @@ until `policy.independent()` takes it away.
 from __future__ import annotations
 
 import math
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Unpack
 
 import equinox as eqx
 import jax
@@ -49,6 +49,7 @@ from jaxtyping import Array, Float, PyTree
 
 from ..core import trees
 from ..core.errors import InputError, check_count, check_nonnegative, check_positive
+from ..core.options import StopOptions
 from ..core.solver import Solver, State
 from .learnt_graph import LearntGraph
 from .networks import Network, network
@@ -213,7 +214,7 @@ def bayesian_network_actor_critic(
     steps: int = 200,
     every: int = 10,
     key: Array | int = 0,
-    **options: Any,
+    **options: Unpack[StopOptions],
 ) -> Training:
     """Train a team of agents that share their reward.
 

@@ -42,7 +42,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple, Unpack
 
 import equinox as eqx
 import jax
@@ -53,6 +53,7 @@ from jaxtyping import Array, Float, PyTree
 from ..core import trees
 from ..core.calls import Calls
 from ..core.errors import InputError, check_choice, check_count, check_flag, check_positive
+from ..core.options import StopOptions
 from ..core.setup import check_key
 from ..core.solver import Solver, State
 from ..parts.surrogates import score_surrogate
@@ -301,7 +302,7 @@ def normalized_policy_gradient(
     steps: int = 2000,
     every: int = 100,
     key: Array | int = 0,
-    **options: Any,
+    **options: Unpack[StopOptions],
 ) -> Training:
     """Train a policy in an environment.
 
