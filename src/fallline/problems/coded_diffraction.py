@@ -27,7 +27,8 @@ from ..recovery.losses import LOSSES
 from ..recovery.operators import CodedDiffraction
 from ..recovery.operators import coded_diffraction as random_masks
 from ..recovery.problem import Recovery
-from ..recovery.recover import default_stop, judged
+from ..recovery.recover import default_stop
+from ..recovery.result import judged
 from ..recovery.starts import start
 from .instance import Images, Instance, real
 

@@ -19,7 +19,8 @@ from ..data.packaged import indian_pines
 from ..recovery.low_rank.alternating_least_squares import alternating_least_squares
 from ..recovery.operators.entries import Entries
 from ..recovery.problem import Recovery
-from ..recovery.recover import default_stop, judged
+from ..recovery.recover import default_stop
+from ..recovery.result import judged
 from ..recovery.starts import spectral
 from ..recovery.structures import Factors, TwoFactors
 from .instance import Images, Instance, real

@@ -20,7 +20,8 @@ from ..core.errors import check_choice, check_count, check_positive
 from ..data.files import read_magnitudes
 from ..recovery.phase.phase_retrieval import METHODS
 from ..recovery.problem import Recovery
-from ..recovery.recover import default_stop, judged
+from ..recovery.recover import default_stop
+from ..recovery.result import judged
 from ..recovery.starts import start
 from .digits import digits
 from .instance import Instance, real

@@ -29,7 +29,7 @@ from ..core.status import Ending
 from ..core.stopping import StoppingRule
 from ..data.files import Mixtures, read_mixtures
 from ..data.packaged import PINES, indian_pines, indian_pines_survey
-from ..recovery.recover import judged
+from ..recovery.result import judged
 from ..solvers.minimize import minimize
 from .instance import Images, Instance, overruled, real
 

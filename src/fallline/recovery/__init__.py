@@ -44,7 +44,8 @@ from .phase.phase_retrieval import phase_retrieval, wirtinger
 from .phase.random_init_phase_retrieval import leave_one_out, random_init_phase_retrieval, random_signs, state_evolution
 from .phase_diagram import PhaseDiagram, phase_diagram
 from .problem import Recovery
-from .recover import Recovered, recover
+from .recover import recover
+from .result import Recovered
 from .starts import STARTS, random, signs, spectral, start
 from .structures import PSD, Factors, Structure, TwoFactors, Vector
 from .synchronization.groups import GROUPS, nearest_orthogonal, nearest_permutation, nearest_rotation, unit_entries

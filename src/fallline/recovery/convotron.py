@@ -54,7 +54,7 @@ from ..core.problem import EmpiricalRisk
 from ..core.solver import GRADIENT, MINIBATCH, Solver, State
 from ..core.stopping import StoppingRule
 from ..parts.averaging import Averaged
-from .recover import Recovered, judged
+from .result import Recovered, judged
 from .trivial import BesideMean, beside_mean
 
 __all__ = ["OneFilter", "convotron", "filter_from_moments", "patch_indices"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Unpack
 
 import equinox as eqx
 import jax
@@ -18,17 +18,16 @@ from ..core import loop, trees
 from ..core.errors import InputError, check_positive, is_traced
 from ..core.inputs import as_arrays
 from ..core.optimizer import optimizer
-from ..core.result import Quality
+from ..core.options import RecordOptions
 from ..core.setup import check_key
-from ..core.solution import Solution
 from ..core.solver import Solver
-from ..core.status import Ending
 from ..core.stopping import StoppingRule, gradient_norm
-from ..parts.endings import flag
 from . import starts
+from .learned.plug_and_play import plug_and_play
 from .losses import Loss
 from .operators import as_operator
 from .problem import Recovery
+from .result import Recovered, judged
 from .structures import PSD, Structure, TwoFactors, Vector
 from .whitening import warn_if_uneven, with_even_columns
 
@@ -36,40 +35,7 @@ __all__ = ["Recovered", "begin", "default_solver", "default_stop", "judged", "re
 
 _START = 2**31  # folded into the key for the start; steps have smaller numbers
 _TOLERANCE = 1e-8  # for the norm of the gradient, relative to the size of the signal
-_VARIATION = 2.5  # times `noise` is the largest misfit relative to the variation of the data around their mean
-_PERFECT, _FLAT = 1e-4, 1e-6  # a run that ended early is a success with such a share of the variation, or gradient
-_EARLY = np.array([Ending.STEP_LIMIT, Ending.BUDGET, Ending.STALLED, Ending.INTERRUPTED])
 _ROUNDING = 8  # times the machine epsilon is the smallest tolerance; gradients were seen to fall below 5 times
-
-
-class Recovered(Solution):
-    """The `Solution` of a recovery.
-
-    **Fields:** `misfit` — the relative error of the fit, ‖A(x) − y‖ / ‖y‖; see `Recovery.misfit`. `baseline` — that of
-    the mean of the data. `is_final` — whether the answer explains the data and further steps would not change it: then
-    the run is a success at its step limit too.
-    """
-
-    misfit: Any = None
-    baseline: Any = 1.0
-    is_final: Any = False
-
-    @property
-    def success(self) -> Any:
-        is_early = (self.status.code[..., None] == _EARLY).any(axis=-1)
-        return flag(self.status.converged | (is_early & self.is_final))
-
-    @property
-    def quality(self) -> Quality | None:
-        if self.misfit is None or is_traced(self.misfit) or np.ndim(self.misfit):
-            return None
-        return Quality("relative misfit", float(self.misfit), float(self.baseline), "the mean")
-
-    def __str__(self) -> str:
-        status, *rest = super().__str__().splitlines()
-        if self.quality is not None:
-            rest.insert(0, f"relative misfit {float(self.misfit):.2g}")
-        return "\n".join([status, *rest])
 
 
 def recover(
@@ -85,7 +51,7 @@ def recover(
     steps: int = 1000,
     stop: StoppingRule | None | str = "auto",
     key: Array | int = 0,
-    **options: Any,
+    **options: Unpack[RecordOptions],
 ) -> Recovered:
     """Recover a signal from its measurements: choose a start, then call `minimize`.
 
@@ -113,8 +79,6 @@ def recover(
     **Raises:** `InputError` where an argument cannot be used.
     """
     if prior is not None:
-        from .learned.plug_and_play import plug_and_play  # here, because that module builds on this one
-
         if not callable(prior):
             raise InputError("prior", type(prior).__name__, "a denoiser: a function from a signal to a signal")
         others = {"structure": structure, "loss": loss, "init": init, "solver": solver, "stop": stop, **options}
@@ -154,38 +118,6 @@ def run(
     if throw:
         found.raise_for_status()
     return found
-
-
-def judged(problem: Any, solution: Solution, noise: float) -> Recovered:
-    """The solution with `problem.misfit` of its point, and `problem.beside_mean` if it has that.
-
-    If they are above what `noise` allows, the status becomes "poor fit".
-    """
-    (misfit, baseline, share, size), status = _misfits(problem, solution.x), solution.status
-    if not is_traced(misfit):
-        baseline, share, size = map(np.asarray, (baseline, share, size))
-    is_poor = (misfit > noise) | (share > _VARIATION * noise)
-    poor = status.converged & is_poor
-    if is_traced(poor):
-        status = eqx.tree_at(lambda s: s.code, status, jnp.where(poor, int(Ending.POOR_FIT), status.code))
-    elif poor:
-        cause = f"relative misfit {float(misfit):.2g}, above noise={noise:g}"
-        if not misfit > noise:
-            cause = f"the misfit is {float(share):.2g} of that of the mean, above {_VARIATION:g} times noise={noise:g}"
-        status = type(status)(np.int32(Ending.POOR_FIT), status.step, status.test, status.tests, status.solver, cause)
-    is_final = share <= _PERFECT
-    if isinstance(problem, Recovery) and solution.gradient_norm is not None:  # its gradient is in the units of x
-        is_final = is_final | (solution.gradient_norm <= _FLAT * size)
-    fields: dict[str, Any] = {**vars(solution), "status": status, "misfit": misfit, "baseline": baseline}
-    return Recovered(**{**fields, "is_final": is_final & ~is_poor})
-
-
-@eqx.filter_jit
-def _misfits(problem: Any, x: PyTree) -> tuple[Array, ...]:
-    """The misfit, that of the mean, the first over the second, and the norm of the point."""
-    misfit = problem.misfit(x)
-    beside = problem.beside_mean(x) if hasattr(problem, "beside_mean") else (jnp.ones_like(misfit), misfit)
-    return misfit, *beside, trees.norm(x)
 
 
 def begin(problem: Recovery, init: Any, key: Array) -> PyTree:

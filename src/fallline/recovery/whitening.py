@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import numpy as np
@@ -26,7 +26,7 @@ _POWER = 6  # steps of the power method
 _DEPENDENT = 100.0  # machine epsilons, below which the part of a column that is its own is lost
 
 
-def with_even_columns(op: Operator, solve: Callable[[Operator], Any], options: dict[str, Any]) -> Any:
+def with_even_columns(op: Operator, solve: Callable[[Operator], Any], options: Mapping[str, Any]) -> Any:
     """`solve(op)`, a `Recovered`, by way of orthogonal columns where that is needed. Only its `x` is mapped back.
 
     `options` are those of `minimize`: a callback or a checkpoint would see the other coordinates, and prevents it.

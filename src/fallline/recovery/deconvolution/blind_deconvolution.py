@@ -44,6 +44,7 @@ the edges; keep them dark.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 import equinox as eqx
@@ -95,7 +96,7 @@ def blind_deconvolution(
     if np.ndim(codes) < 2:
         raise InputError("codes", trees.describe(codes), "masks of shape (L, *signal), or a matrix of shape (m, n)")
     taps = check_taps("blur", blur, np.shape(codes)[1:] if np.ndim(data) > 1 else np.shape(codes)[:1])
-    options: dict[str, Any] = {"loss": loss, "incoherence": incoherence, "init": init, "step_size": step_size}
+    options: Mapping[str, Any] = {"loss": loss, "incoherence": incoherence, "init": init, "step_size": step_size}
     found = nonconvex_demixing(codes[None], data, taps, noise=noise, steps=steps, key=key, **options)
     alone = (found.signal[0], found.filter[0], found.incoherence[0])
     return eqx.tree_at(lambda f: (f.signal, f.filter, f.incoherence), found, alone)

@@ -50,7 +50,8 @@ from ...core.result import Quality, Result
 from ...core.setup import check_key
 from ...core.status import Ending, Status
 from ..losses import modulus, times
-from ..recover import Recovered, run
+from ..recover import run
+from ..result import Recovered
 from ..whitening import even_columns
 from .bilinear import Convolutions, Pair, as_pair, by_source, sizes
 from .pair_descent import PairDescent, PairFit, PairSubgradient

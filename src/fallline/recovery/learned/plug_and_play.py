@@ -46,7 +46,7 @@ from ...core.stopping import StoppingRule
 from ...core.tracing.program import Program, trace
 from ...parts.linalg import conjugate_gradient, leading_eigenvector
 from ..operators import Operator, as_operator, on_host
-from ..recover import Recovered, judged
+from ..result import Recovered, judged
 from ..trivial import BesideMean, beside_mean
 
 __all__ = ["plug_and_play"]

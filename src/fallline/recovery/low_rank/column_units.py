@@ -9,7 +9,7 @@ import numpy as np
 from jaxtyping import Float
 
 from ...core.errors import is_traced, warn
-from ..recover import Recovered
+from ..result import Recovered
 from ..structures import Factors
 
 __all__ = ["in_units", "large_columns", "warn_of_units"]

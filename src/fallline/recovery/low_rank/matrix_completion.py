@@ -44,7 +44,7 @@ succeeds with 10.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Unpack
 
 import equinox as eqx
 import jax
@@ -57,13 +57,15 @@ from ...core import trees
 from ...core.errors import InputError, check_choice, check_flag, check_nonnegative, check_positive, warn
 from ...core.inputs import as_floats, as_numpy
 from ...core.optimizer import optimizer
+from ...core.options import RecordOptions
 from ...core.setup import check_key
 from ...core.solver import Solver
 from ...core.stopping import StoppingRule
 from ..operators import as_plain, check_shape
 from ..operators.entries import Entries
 from ..problem import Recovery
-from ..recover import Recovered, begin, run
+from ..recover import begin, run
+from ..result import Recovered
 from ..starts import spectral
 from ..structures import PSD, Factors, TwoFactors, degrees_of_freedom
 from .column_units import in_units, large_columns, warn_of_units
@@ -156,7 +158,7 @@ def matrix_completion(
     stop: StoppingRule | None | str = "auto",
     key: Array | int = 0,
     standardize: bool = False,
-    **options: Any,
+    **options: Unpack[RecordOptions],
 ) -> Recovered:
     """Complete a matrix of low rank from some of its entries.
 

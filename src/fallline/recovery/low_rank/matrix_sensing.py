@@ -45,7 +45,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Unpack
 
 import numpy as np
 import optax
@@ -54,11 +54,13 @@ from jaxtyping import Array, PyTree
 from ...core.errors import InputError, check_choice, check_flag, check_nonnegative, check_positive, is_traced, warn
 from ...core.inputs import as_floats
 from ...core.optimizer import optimizer
+from ...core.options import RecordOptions
 from ...core.solver import Solver
 from ...core.stopping import StoppingRule
 from ..operators import Operator, as_operator
 from ..problem import Recovery
-from ..recover import Recovered, recover
+from ..recover import recover
+from ..result import Recovered
 from ..starts import random
 from ..structures import PSD, TwoFactors, degrees_of_freedom
 from ..whitening import with_small_mean
@@ -108,7 +110,7 @@ def matrix_sensing(
     steps: int = 1000,
     stop: StoppingRule | None | str = "auto",
     key: Array | int = 0,
-    **options: Any,
+    **options: Unpack[RecordOptions],
 ) -> Recovered:
     """Recover a matrix of low rank from linear measurements of it (Chi, Lu and Chen 2019).
 

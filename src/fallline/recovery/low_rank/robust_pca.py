@@ -47,7 +47,7 @@ from __future__ import annotations
 
 import functools
 import math
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Unpack
 
 import equinox as eqx
 import jax
@@ -58,6 +58,7 @@ from jaxtyping import Array, Bool, Float
 from ...core import trees
 from ...core.errors import InputError, check_flag, check_positive, is_traced
 from ...core.inputs import as_floats, as_numpy, check_numbers
+from ...core.options import RecordOptions
 from ...core.problem import Problem
 from ...core.setup import check_key
 from ...core.solver import GRADIENT, Solver, State, evaluate
@@ -67,7 +68,8 @@ from ...parts.selection import threshold_of_largest
 from ..losses import Loss
 from ..operators import Operator, as_plain
 from ..problem import Recovery
-from ..recover import Recovered, begin, run
+from ..recover import begin, run
+from ..result import Recovered
 from ..structures import Factors, TwoFactors
 from .column_units import in_units, warn_of_units
 
@@ -317,7 +319,7 @@ def robust_pca(
     stop: StoppingRule | None | str = "auto",
     key: Array | int = 0,
     standardize: bool = False,
-    **options: Any,
+    **options: Unpack[RecordOptions],
 ) -> Recovered:
     """Find a low-rank matrix although some entries of the data are grossly wrong (Yi et al. 2016).
 

@@ -43,7 +43,7 @@ rank. Inside `jit` such a run ends at the step limit with `state.growth` far bel
 from __future__ import annotations
 
 import math
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Unpack
 
 import equinox as eqx
 import jax
@@ -54,6 +54,7 @@ from jaxtyping import Array, Float
 from ...core import trees
 from ...core.errors import InputError, check_choice, check_count, check_positive, is_traced
 from ...core.inputs import as_floats
+from ...core.options import RecordOptions
 from ...core.setup import check_key
 from ...core.solver import GRADIENT, Solver, State
 from ...core.status import Ending
@@ -61,7 +62,8 @@ from ...core.stopping import StoppingRule
 from ..losses import Absolute
 from ..operators import Operator, as_operator
 from ..problem import Recovery, check_problem
-from ..recover import Recovered, begin, run
+from ..recover import begin, run
+from ..result import Recovered
 from ..starts import Start, signs
 from ..structures import PSD
 
@@ -284,7 +286,7 @@ def subgm_robust_recovery(
     steps: int = 20_000,
     stop: StoppingRule | None | str = "auto",
     key: Array | int = 0,
-    **options: Any,
+    **options: Unpack[RecordOptions],
 ) -> Recovered:
     """Recover a positive semidefinite matrix from linear measurements with outliers (Ma and Fattahi 2023).
 

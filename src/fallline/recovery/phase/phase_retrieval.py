@@ -45,7 +45,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple, Unpack
 
 import jax
 import jax.numpy as jnp
@@ -57,6 +57,7 @@ from ...core import trees
 from ...core.calls import Calls
 from ...core.errors import InputError, check_choice, check_flag, check_positive, is_traced, warn
 from ...core.optimizer import optimizer
+from ...core.options import RecordOptions
 from ...core.setup import check_key
 from ...core.solver import GRADIENT, Solver, State, evaluate
 from ...core.status import Ending
@@ -65,7 +66,8 @@ from ...parts.linalg import conjugate_gradient
 from .. import starts
 from ..losses import Amplitude, Intensity, Loss, ReweightedAmplitude, TruncatedAmplitude, TruncatedPoisson
 from ..operators import Operator, as_operator
-from ..recover import Recovered, recover
+from ..recover import recover
+from ..result import Recovered
 from ..whitening import with_even_columns
 
 __all__ = ["METHODS", "Method", "phase_retrieval", "wirtinger"]
@@ -198,7 +200,7 @@ def phase_retrieval(
     steps: int = 2000,
     stop: StoppingRule | None | str = "auto",
     key: Array | int = 0,
-    **options: Any,
+    **options: Unpack[RecordOptions],
 ) -> Recovered:
     """Recover a signal from intensities y = |A x|².
 
