@@ -212,6 +212,8 @@ def convex_relu(
         bound = find_gap(new, rows, targets, penalty, loss, every, 0, rng).bound if proved else None
     alive = int(np.sum(np.any(new.units != 0, axis=1) & (new.outputs != 0)))
     baseline = 0.0 if loss == "squares" else float(max(np.mean(targets > 0), np.mean(targets < 0)))
+    if not (standardize or warnings) and explained < baseline + _CLOSE:
+        warnings = ("x: in these units the penalty leaves little but a constant; lower it, or pass standardize=True",)
     constant = len(targets) * (float(np.var(targets)) / 2 if loss == "squares" else 1 - baseline)
     return ConvexNetwork(model, value, before, bound, explained, alive, baseline, int(found.steps), warnings, constant)
 
