@@ -155,7 +155,11 @@ def certified(prepared: Prepared, lower: Any, upper: Any, limits: Limits, clock:
     unknown: dict[str, Any] = {"gradient_scale": float("nan"), "tolerance": tolerance}
     surface = Surface(problem, point, lower, upper) if isinstance(problem, Constrained) else None
     if surface is not None and surface.gap > tolerance:
-        unmet = {"value": surface.value, "gradient_norm": float("nan"), "infeasibility": surface.gap, **unknown}
+        unmet: dict[str, Any] = unknown | {
+            "value": surface.value,
+            "gradient_norm": float("nan"),
+            "infeasibility": surface.gap,
+        }
         return Certified(Certificate(Verdict.NOT_STATIONARY, surface.unmet, x, dimension=len(surface.start), **unmet))
     box = surface if surface is not None else None if lower is None else Box(problem, point, lower, upper)
     n = trees.flat_size(point if box is None else box.start)
@@ -183,7 +187,8 @@ def certified(prepared: Prepared, lower: Any, upper: Any, limits: Limits, clock:
             one = 1.0 if surface is None else 1 / surface.unit
             found = _examined(Subject(box.problem, box.start, rounding, None, one, box.room, is_free, False), settings)
 
-    facts, (verdict, reason, _) = {**unknown, "dimension": n, **found.facts}, found.finding
+    facts: dict[str, Any] = {**unknown, "dimension": n, **found.facts}
+    verdict, reason, _ = found.finding
     if box is not None:
         facts = box.complete(facts)
     if surface is not None:

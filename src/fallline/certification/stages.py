@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import jax.numpy as jnp
 import numpy as np
 
 from ..core.certificate import Verdict
@@ -167,7 +168,7 @@ def _tangent_basis(at: Examination) -> np.ndarray:
     rows = None if at.subject.tangents is None else at.subject.tangents()
     if rows is None or not len(rows):
         return np.zeros((0, at.n), at.dtype)
-    return np.asarray(orthonormal_rows(rows.astype(at.dtype), float(np.sqrt(np.finfo(at.dtype).eps))))
+    return np.asarray(orthonormal_rows(jnp.asarray(rows, at.dtype), float(np.sqrt(np.finfo(at.dtype).eps))))
 
 
 def _basis_of(rows: list[np.ndarray]) -> np.ndarray:

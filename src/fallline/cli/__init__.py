@@ -51,9 +51,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         code = _fail(INTERNAL_ERROR, f"internal error, {type(error).__name__}: {error}{hint}", error, debug)
     finally:
         warnings.formatwarning = shown
+    if sys.stdout is None:  # without a console
+        return code
     try:
-        if sys.stdout is not None:  # None without a console
-            sys.stdout.flush()
+        sys.stdout.flush()
     except BrokenPipeError:  # nobody reads our output any more; without this Python would report it at exit
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     return code

@@ -204,7 +204,7 @@ def _equilibrated(A: np.ndarray, y: np.ndarray) -> tuple[np.ndarray, np.ndarray,
     varying = np.ptp(A, axis=0) > 0
     offset = math.sqrt(n * np.mean((means[varying] / deviations[varying]) ** 2)) if varying.any() else 0.0
     if offset > _UNEVEN:  # 1 for a random matrix with mean 0
-        A, y = (a - a.mean(axis=0) + a.mean(axis=0) / offset for a in (A, y))
+        A, y = (a - a.mean(axis=0) + a.mean(axis=0) / offset for a in (A, y))  # pyright: ignore[reportConstantRedefinition]
     norms = units * np.linalg.norm(A / units, axis=0)
     is_even = offset <= _UNEVEN and norms.max() <= _UNEVEN * norms[norms > 0].min()
     units = np.ones_like(norms) if is_even else np.where(norms > 0, norms, 1)
@@ -261,7 +261,7 @@ def _exchanged(A: np.ndarray, y: np.ndarray, x: Vector, tail: Callable[[Vector],
     """A point that is optimal on its support, and that no exchange for the nodes of steepest slope improves."""
     x, misfit = _refitted(A, y, x != 0)
     while True:
-        slopes, count = np.where(x == 0, A.T @ (A @ x - y), 0), max(np.count_nonzero(x), 1)
+        slopes, count = np.where(x == 0, A.T @ (A @ x - y), 0), max(int(np.count_nonzero(x)), 1)
         wider = (_refitted(A, y, (x != 0) | _largest(slopes, more))[0] for more in {1, -(-count // 2), count})
         found, least = min((_refitted(A, y, tail(v) != 0) for v in wider), key=lambda fit: fit[1])
         if not least < _PROGRESS * misfit:

@@ -106,7 +106,7 @@ def model_minimum(
         inverse = cho_solve(cho_factor(B + s * K.T @ K + jnp.diag(t)), jnp.eye(x.size, dtype=x.dtype))
 
         def step(_: Array, both: tuple[Copies, Copies]) -> tuple[Copies, Copies]:
-            z, w, p, q, *_ = old = both[0]
+            z, w, p, q = (old := both[0])[:4]
             d = -inverse @ (c + (p + s * (r - z)) @ K + q + t * (x - w))
             ahead = r + K @ d
             free = x + d + q / t

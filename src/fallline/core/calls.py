@@ -88,8 +88,8 @@ def laps_between(before: Calls, after: Calls) -> Int[Array, " oracles"]:
 
 def with_laps(calls: Calls, laps: Int[Array, " oracles"], dtype: Any) -> Calls:
     """The whole counts as floats, for compiled code."""
-    names = enumerate(sorted(calls.counts))
-    return Calls(**{name: calls.counts[name].astype(dtype) + 2.0**32 * laps[i].astype(dtype) for i, name in names})
+    counts = enumerate(sorted(calls.counts.items(), key=lambda item: item[0]))
+    return Calls(**{name: jnp.asarray(n, dtype) + 2.0**32 * laps[i].astype(dtype) for i, (name, n) in counts})
 
 
 def saturated(calls: Calls, own: Calls, laps: Int[Array, " oracles"]) -> Calls:

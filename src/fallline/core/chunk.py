@@ -145,7 +145,7 @@ def _all_finite(measures: dict[str, Array]) -> Array:
 
 
 def _row(plan: Plan, state: Any, own: Calls, measures: dict[str, Array], dtype: Any) -> Array:
-    known = measures | {f"calls.{oracle}": count for oracle, count in own.counts.items()}
+    known: dict[str, Any] = measures | {f"calls.{oracle}": count for oracle, count in own.counts.items()}
     columns = [known[name] if name in known else attrgetter(name)(state) for name in plan.record]
     return jnp.stack([c.astype(dtype) for c in columns]) if columns else jnp.zeros(0, dtype)
 

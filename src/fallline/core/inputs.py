@@ -56,7 +56,7 @@ def _is_wide(leaf: Any) -> bool:
         return False
     if leaf.dtype.kind in "iu" and leaf.dtype.itemsize == 8 and leaf.size:
         limits = np.iinfo(f"{leaf.dtype.kind}4")
-        return bool(np.min(leaf) < limits.min or np.max(leaf) > limits.max)
+        return int(np.min(np.asarray(leaf))) < limits.min or int(np.max(np.asarray(leaf))) > limits.max
     return leaf.dtype in _WIDE
 
 

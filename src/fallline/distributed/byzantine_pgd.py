@@ -196,7 +196,7 @@ def byzantine_pgd(
     check_count("patience", patience, 1)
     check_count("attempts", attempts, 1)
     if options.get("reads") is not None:
-        raise InputError("reads", options["reads"], "None: all workers must compute the gradient at the same point")
+        raise InputError("reads", options.get("reads"), "None: all workers must compute the gradient at the same point")
     one = Round(Gradient(), Plain(), aggregator, None, Adopt(), label="GradAGG", **options)
     return ByzantinePGD(one, step_size, gradient_threshold, radius, distance, patience, attempts)
 

@@ -209,7 +209,8 @@ def train(
         options["callback"] = show
     if isinstance(solver, Method):
         posed, start, solver = solver.prepared(posed, start, rounds)
-    run = loop.run(posed, start, solver, steps=rounds, key=key, every=options.pop("every", 10), **options)
+    options.setdefault("every", 10)
+    run = loop.run(posed, start, solver, steps=rounds, key=key, **options)
     answer = Answer(run.state.x, None, run.state)
     if isinstance(solver, Method):
         solver = with_array_numbers(solver, trees.real_dtype(x))

@@ -38,6 +38,7 @@ difference: a generator that has learned its data by heart passes, and only `div
 from __future__ import annotations
 
 import dataclasses
+import functools
 import math
 from collections.abc import Callable, Sequence
 from typing import Any, Unpack
@@ -214,7 +215,6 @@ class CriticOptions(WatchOptions, total=False):
     slope: float
     starts: int
     steps: int
-    standardize: bool
 
 
 def smoothed_critic_distance(
@@ -242,11 +242,11 @@ def smoothed_critic_distance(
     if not all(0 < noise <= 1 / math.e for noise in as_floats("noises", noises, expected, ndim=1)):
         raise InputError("noises", noises, expected)
     if settings.get("checkpoint") is not None:
-        raise InputError("checkpoint", settings["checkpoint"], "None, since each noise has a run of its own")
+        raise InputError("checkpoint", settings.get("checkpoint"), "None, since each noise has a run of its own")
     units, rng = Units.of(y), generator(key, "smoothed_critic_distance")
     u, v = (rng.normal(size=a.shape).astype(a.dtype) for a in (x, y))
-    settings["key"] = int(rng.integers(2**31))
-    found = {b: critic_distance(units(x) + b * u, units(y) + b * v, critic, **settings) for b in map(float, noises)}
+    measure = functools.partial(critic_distance, critic=critic, key=int(rng.integers(2**31)), **settings)
+    found = {b: measure(units(x) + b * u, units(y) + b * v) for b in map(float, noises)}
     value, noise = min((math.sqrt(max(far.value, 0) - b * math.log(b)), b) for b, far in found.items())
     return SmoothedCriticDistance(value, noise, found, doubts)
 

@@ -170,7 +170,8 @@ def sample_sparse(
         biased = has_biases(model, jnp.asarray(rows[0]))
     examples = np.asarray(flat, np.float64)
     center = _far_mean(examples) * biased[0]
-    offset = np.where(_far_mean(wanted) != 0, layers.biases[-1], 0) if biased[-1] else np.zeros(wanted.shape[1])
+    last = np.asarray(layers.biases[-1]) if biased[-1] else np.zeros(wanted.shape[1])
+    offset = np.where(_far_mean(wanted) != 0, last, 0)
     bound = np.max(np.abs(examples - center), axis=0)
     matrices = _normalized(_shifted(layers, center, -offset), bound)
     counts = (_paths(matrices, paths, rng, systematic=systematic) for _ in range(repeats))

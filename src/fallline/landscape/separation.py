@@ -19,7 +19,8 @@ __all__ = ["feasible_point", "shortest_point", "too_uneven"]
 _EPS = np.finfo(float).eps
 _CHANGES = 50  # of the active set, for each row and each column
 
-Rows, Vector = Float[np.ndarray, "n d"], Float[np.ndarray, " d"]
+Rows = Float[np.ndarray, "n d"]
+Vector = Float[np.ndarray, " d"]
 
 
 def feasible_point(rows: Rows, least: Float[np.ndarray, " n"], exact: Bool[np.ndarray, " n"]) -> Vector | None:
@@ -55,7 +56,7 @@ def shortest_point(
         basis, triangle = np.linalg.qr(rows[active].T)
         if not np.diagonal(triangle).all():
             break
-        along = solve_triangular(triangle, least[active], trans="T")
+        along = solve_triangular(triangle, least[active], trans=1)
         target, multipliers = basis @ along, np.where(exact[active], 0, solve_triangular(triangle, along))
         slack, ahead = np.maximum(rows @ w - least, 0), rows @ target - least
         rounding = 16 * _EPS * np.abs(rows) @ np.abs(target) + 4 * np.max(np.abs(ahead[active]), initial=0)

@@ -95,7 +95,7 @@ def lanczos_basis(
     def overlaps(basis: Array, w: Array) -> Array:
         return jnp.matmul(basis, w, precision="highest")
 
-    def orthogonalized(run: Lanczos, basis: Array) -> Lanczos:
+    def orthogonalized(run: Lanczos, basis: Array, overlap: float) -> Lanczos:
         def project(carry: tuple[Array, Array, Array]) -> tuple[Array, Array, Array]:
             times, w, found = carry
             w = w - jnp.matmul(found, basis, precision="highest")
@@ -111,7 +111,7 @@ def lanczos_basis(
         run, basis = carry
         following, q = _lanczos_step(product, run)
         basis = basis.at[run.steps].set(q)
-        return following if overlap is None else orthogonalized(following, basis), basis
+        return following if overlap is None else orthogonalized(following, basis, overlap), basis
 
     carry = (start_lanczos(start, steps), jnp.zeros((steps, start.size), start.dtype))
     run, basis = jax.lax.while_loop(lambda c: (c[0].steps < steps) & c[0].alive, step, carry)

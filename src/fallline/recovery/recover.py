@@ -8,7 +8,6 @@ from typing import Any, Unpack
 
 import equinox as eqx
 import jax
-import jax.core
 import jax.numpy as jnp
 import numpy as np
 import optax

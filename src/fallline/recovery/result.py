@@ -75,7 +75,8 @@ def judged(problem: Any, solution: Solution, noise: float) -> Recovered:
     if isinstance(problem, Recovery) and solution.gradient_norm is not None:  # its gradient is in the units of x
         is_final = is_final | (solution.gradient_norm <= _FLAT * size)
     fields: dict[str, Any] = {**vars(solution), "status": status, "misfit": misfit, "baseline": baseline}
-    return Recovered(**{**fields, "is_final": is_final & ~is_poor})
+    fields["is_final"] = is_final & ~is_poor
+    return Recovered(**fields)
 
 
 @eqx.filter_jit

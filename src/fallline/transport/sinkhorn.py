@@ -62,9 +62,9 @@ def sinkhorn(
     eta = real(eta, a)
     kernel = costs.times(eta)
     begin = (jnp.zeros_like(a), jnp.zeros_like(b)) if start is None else (start.u, start.v)
-    tolerance = real(tolerance, a)
-    u, v, taken = _scale(*jax.lax.stop_gradient((kernel, a, b, begin, tolerance, count(steps))))
-    return Plan(kernel, *follow(kernel, a, b, u, v), a, b, eta, tolerance=tolerance, steps=taken)
+    limit = real(tolerance, a)
+    u, v, taken = _scale(*jax.lax.stop_gradient((kernel, a, b, begin, limit, count(steps))))
+    return Plan(kernel, *follow(kernel, a, b, u, v), a, b, eta, tolerance=limit, steps=taken)
 
 
 @jax.jit

@@ -168,7 +168,7 @@ def _hoist(closed: Any) -> tuple[Any, list[Any]]:
 
 def _prepend_inputs(eqn: Any, inner: Any, hoisted: list[Any]) -> Any:
     """The same `jit` equation with the body `inner`, whose first inputs are further operands."""
-    params = {**eqn.params, "jaxpr": jex.ClosedJaxpr(inner, ())}
+    params: dict[str, Any] = {**eqn.params, "jaxpr": jex.ClosedJaxpr(inner, ())}
     for name in ("donated_invars", "in_shardings", "in_layouts"):
         params[name] = _plain_jit()[name] * len(hoisted) + tuple(params[name])
     return eqn.replace(invars=[*hoisted, *eqn.invars], params=params)

@@ -18,7 +18,8 @@ __all__ = ["shift_groups"]
 _WORK, _MOST = 1e6, 12  # scores that one search for groups after the other may read without a gain, and how many
 _ROUNDING = 1e-9  # of the range of the scores: a smaller gain is none
 
-Indices, Table = Int[np.ndarray, " k"], Float[np.ndarray, "k m"]
+Indices = Int[np.ndarray, " k"]
+Table = Float[np.ndarray, "k m"]
 Level = tuple[Indices, Table]
 """The group of each item, and for each group the change of the total score by each shift."""
 
