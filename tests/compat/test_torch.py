@@ -9,6 +9,7 @@ from fallline.compat import torch as ft
 
 torch = pytest.importorskip("torch")
 optax = pytest.importorskip("optax")
+pytestmark = pytest.mark.slow
 
 ADAM = fl.optimizer(optax.adam, learning_rate=1e-2)
 DATA = torch.tensor(np.random.default_rng(0).normal(size=(50, 5)) * np.arange(1, 6), dtype=torch.float32)
