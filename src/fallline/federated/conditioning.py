@@ -83,14 +83,16 @@ class Conditioned(NamedTuple):
     remarks: tuple[str, ...]
 
 
-def conditioned(problem: Clients, x: PyTree, method: Any, sample: Sample) -> Conditioned:
-    """Measure what the user has left to the method; see the module's docstring."""
+def conditioned(
+    problem: Clients, x: PyTree, method: Any, sample: Sample, *, keep_variables: bool = False
+) -> Conditioned:
+    """Measure what the user has left to the method; with `keep_variables`, only the step size."""
     found = Conditioned(problem, x, method, Variables(), Calls(), ())
     if not isinstance(method, Method):
         return found
     if (inherited := method.inherited()) is not None:
         found = _standardized(found, inherited, sample, may_restart=False)
-    elif method.measured == "variables":
+    elif method.measured == "variables" and not keep_variables:
         if len(_layers(problem, x)) >= method.least_layers and (standard := _standard_layer(found, sample)):
             found = _standardized(found, Variables(standard), sample, may_restart=True)
         if not method.needs_layers and is_small(problem, x, sample):
