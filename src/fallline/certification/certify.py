@@ -184,8 +184,9 @@ def certified(prepared: Prepared, lower: Any, upper: Any, limits: Limits, clock:
             found = _Examined(Finding(Verdict.LOCAL_MINIMUM, "every coordinate is held by a bound or a constraint"), {})
         else:  # without the symmetry, which may lead out of the bounds
             is_free = surface is None and bool(np.isinf(box.room).all())
-            one = 1.0 if surface is None else 1 / surface.unit
-            found = _examined(Subject(box.problem, box.start, rounding, None, one, box.room, is_free, False), settings)
+            one, sizes = (1.0, 0.0) if surface is None else (1 / surface.unit, surface.sizes)
+            subject = Subject(box.problem, box.start, rounding, None, one, box.room, is_free, False, sizes=sizes)
+            found = _examined(subject, settings)
 
     facts: dict[str, Any] = {**unknown, "dimension": n, **found.facts}
     verdict, reason, _ = found.finding
@@ -268,6 +269,7 @@ def _examined(subject: Subject, settings: Settings) -> _Examined:
         tangents=tangents and (lambda: tangents() / units),
         one=subject.one / units,
         room=subject.room / units,
+        sizes=subject.sizes / units,
         hessian=None if first.conditions else (hessian * units * units[:, None]).astype(dtype),
         is_rescaled=True,
     )

@@ -39,7 +39,8 @@ class Surface:
 
     `gap`: how far the constraints are from being met, relative to their change when each coordinate moves by its own
     size; `unmet`: the same in words, with the constraint that is farthest off; `repeated`: which equations
-    depend on each other, in words, if some do.
+    depend on each other, in words, if some do; `sizes`: for each coordinate along the constraints, the shortest step
+    that changes a variable by its own size, at least 1.
     """
 
     def __init__(self, problem: Constrained, x: PyTree, lower: Any, upper: Any):
@@ -86,8 +87,10 @@ class Surface:
         rank = int(np.sum(singular > _DEPENDENT * np.max(singular, initial=0)))
         self.unit = max(float(np.linalg.norm(flat)), 1.0)
         across, tangent = np.zeros((len(place), rank)), np.zeros((len(place), len(free) - rank))
-        across[free], tangent[free] = right[:rank].T, self.unit * right[rank:].T
+        across[free], tangent[free] = right[:rank].T, self.unit * _along_axes(right[rank:]).T
         self.start = np.zeros(tangent.shape[1], dtype)
+        with np.errstate(divide="ignore"):
+            self.sizes = np.min(np.maximum(np.abs(place), 1)[:, None] / np.abs(tangent), axis=0)
         room = np.min(np.minimum(place - low, high - place)[free], initial=np.inf) / self.unit
         self.room = np.full(self.start.size, max(float(room), 0.0))
         sizes = np.maximum(changes, np.abs(rows))
@@ -106,6 +109,19 @@ class Surface:
             length = float(np.linalg.norm(change))
             facts |= {"step": length, "direction": trees.unflatten(change / length, self.whole)}
         return facts
+
+
+def _along_axes(rows: np.ndarray) -> np.ndarray:
+    """Orthonormal rows with the same span, in which a variable that no constraint involves has a row of its own.
+
+    Rows that mix variables of different units would hide the curvature of one behind that of another.
+    """
+    from scipy.linalg import qr
+
+    if not rows.size:
+        return rows
+    triangle, order = qr(rows, mode="r", pivoting=True)
+    return triangle[:, np.argsort(order)]
 
 
 def _lengths(flat: np.ndarray, dtype: Any) -> np.ndarray:

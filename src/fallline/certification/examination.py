@@ -54,7 +54,8 @@ class Subject:
     `rounding`: the relative rounding error of the user's point; `tangents()`: the declared symmetry directions as rows;
     `one`: the length of the user's unit in each variable; `room`: how far each variable is from its bounds; `is_free`:
     whether there are no bounds and no constraints; `has_names`: whether `point` has the user's arrays; `hessian`: where
-    it is known already; `is_rescaled`: whether this is the second look, in the units of `equilibrate`.
+    it is known already; `is_rescaled`: whether this is the second look, in the units of `equilibrate`; `sizes`: the
+    size of each variable, where the point has another origin than the user's.
     """
 
     problem: Problem
@@ -67,6 +68,7 @@ class Subject:
     has_names: bool = True
     hessian: np.ndarray | None = None
     is_rescaled: bool = False
+    sizes: Any = 0.0
 
 
 class Examination:

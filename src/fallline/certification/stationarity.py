@@ -54,7 +54,8 @@ def has_arrived(at: Examination, near: Newton) -> bool:
     """Whether Newton's step is small beside each variable. A large constant in the value cannot hide this."""
     if near.proves and _is_unmeasurable(at, near.gain):
         return True
-    return bool(np.all(np.abs(near.step) <= at.close * np.maximum(np.abs(at.flat), at.subject.one)))
+    sizes = np.maximum(np.abs(at.flat), at.subject.sizes)
+    return bool(np.all(np.abs(near.step) <= at.close * np.maximum(sizes, at.subject.one)))
 
 
 def negligible(at: Examination, near: Newton) -> Negligible | None:
