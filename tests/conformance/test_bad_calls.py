@@ -105,8 +105,8 @@ BY_FUNCTION = {
     "state_evolution": dict.fromkeys(("alpha", "beta"), NUMBER),
     # Formulas for use inside `jit`, which pass NaN on; and data, which a run checks when it begins.
     "noise_isotropy": {"gradients": {"nan array"}},
-    "noise_variance": {"x": {"nan", "inf"}, "data": {"nan array"}},
-    "sign_failure_bound": {"s": {"nan", "inf", "negative", "nan array"}},
+    "noise_variance": {"x": {"nan", "inf", "huge"}, "data": {"nan array"}},
+    "sign_failure_bound": {"s": NUMBER | {"nan", "inf", "nan array"}},
     "interval": {"x": {"nan array"}},
     "FiniteSum": {"data": {"nan array"}},
     "shard": {"data": {"nan array"}},

@@ -19,7 +19,7 @@ import numpy as np
 from jaxtyping import Float, Int
 
 from ..core import trees
-from ..core.errors import InputError, check_choice, check_count
+from ..core.errors import InputError, check_choice, check_count, check_flag
 
 __all__ = ["Graph", "as_graph", "components", "gossip_rates", "graph_for", "named_graph"]
 
@@ -41,6 +41,7 @@ class Graph(eqx.Module):
     nodes: int = eqx.field(static=True)
 
     def __init__(self, edges: Any, weights: Any = None, *, connected: bool = True):
+        check_flag("connected", connected)
         expected = "pairs of different nodes, numbered from 0, each pair once, such as [(0, 1), (1, 2)]"
         pairs = _numbers("graph", edges, "iu", expected)
         if pairs.shape[1:] != (2,):
