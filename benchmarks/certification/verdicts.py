@@ -5,15 +5,20 @@ python -m benchmarks.certification.verdicts [POINTS]
 
 from __future__ import annotations
 
+import runpy
 import sys
 from collections import Counter
+from pathlib import Path
 
 import jax
 import numpy as np
 
 import fallline as fl
 from benchmarks.timing import report
-from tests.certification.generated_points import KINDS, generate
+
+# By its path: some installed packages have a top-level package `tests` of their own.
+POINTS = runpy.run_path(str(Path(__file__).parents[2] / "tests" / "certification" / "generated_points.py"))
+KINDS, generate = POINTS["KINDS"], POINTS["generate"]
 
 
 def main(points: int) -> None:
