@@ -74,8 +74,9 @@ BY_FUNCTION = {
     # Numbers of any sign or size, arrays of any length, and pytrees.
     "Residuals": {"inputs": PYTREE | {"negative"}, "targets": {"negative"}},
     "below": {"measure": {"text"}, "tolerance": NUMBER},
-    "certify": {"lower": {"negative", "list"}, "upper": {"inf", "list"}, "key": {"huge"}},
+    "certify": {"lower": {"negative", "list"}, "upper": {"inf", "list"}, "key": {"huge"}, "constraints": {"list"}},
     "diagnose": {"optimizer_state": {"list"}},
+    "save": {"path": {"text"}},
     "sweep": {"record": {"list"}},
     "power_k_means": {"s0": NUMBER, "eta": {"huge"}, "s_min": NUMBER},
     "Ball": {"center": NUMBER | PYTREE | {"inf"}},
@@ -114,7 +115,7 @@ BY_FUNCTION = {
     # Not read in the call that is made here, and plain records.
     "Checkpoint": {"folder": EVERY, "seconds": EVERY},
     "Monitor": {"optimizer": EVERY},
-    "minimize": {"key": EVERY, "record": {"list"}, "checkpoint": {"text"}},
+    "minimize": {"key": EVERY, "record": {"list"}, "checkpoint": {"text"}, "constraints": {"list"}},
     "Round": {"label": EVERY},
     "co2_overlapped": {"key": EVERY},
     "convotron": {"key": EVERY},

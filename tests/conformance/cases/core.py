@@ -27,6 +27,7 @@ CALLS = {
     fl.Race: None,
     fl.Residuals: {"model": lambda x, rows: rows @ x, "inputs": ROWS, "targets": np.ones(len(ROWS), np.float32)},
     fl.RunError: None,
+    fl.SavedRun: None,
     fl.Solution: None,
     fl.Solver: None,
     fl.State: None,
@@ -51,6 +52,7 @@ CALLS = {
     fl.optimizer: {"factory": optax.sgd, "learning_rate": 0.1},
     fl.race: {**START, "solvers": {"sgd": SGD}, "cost": 4},
     fl.residual: {"tolerance": 1e-3},
+    fl.read_checkpoint: None,  # reads what a run has written
     fl.save: {"path": "kept.solution", "solution": fl.minimize(**START, solver=SGD, steps=3)},
     fl.sequence: None,  # takes stages by position: its own tests spoil them
     fl.sweep: {**START, "solvers": [SGD], "steps": 3},

@@ -221,6 +221,7 @@ def learned_proximal_networks(
     data = np.asarray(as_floats("samples", samples, expected))
     if data.ndim < 1 or len(data) < _FEWEST:
         raise InputError("samples", trees.describe(data), expected)
+    check_choice("kind", kind, ("convolutional", "dense"))
     center, spread, warnings = _frame(data, per_entry=kind == "dense")
     if not spread > 1e-6 * np.max(np.abs(center)):
         raise InputError(
@@ -233,7 +234,6 @@ def learned_proximal_networks(
     check_positive("noise", noise)
     if not 1e-3 <= noise / spread <= 100:
         raise InputError("noise", noise, f"a number in the units of the samples, whose spread is {spread:.3g}")
-    check_choice("kind", kind, ("convolutional", "dense"))
     shape, kernel = data.shape[1:], _KERNEL if kind == "convolutional" else 0
     if kernel and not shape:
         raise InputError("kind", repr(kind), "'dense' for samples that are single numbers")
