@@ -1,6 +1,6 @@
 """Points whose kind is known, in variables with units from 1e-6 to 1e6 and origins up to 1e9 units away.
 
-The tests look at a sample of them, and `benchmarks/certification/verdicts.py` at 10,000.
+The tests look at a sample of them, and `benchmarks/certification/verdicts.py` at thousands.
 """
 
 import jax.numpy as jnp
