@@ -16,8 +16,9 @@ FEW = np.where(np.arange(60) % 20 == 0, TRUTH, -1)
 
 @pytest.mark.parametrize("prototypes", ["means", "shifts", "modes"])
 def test_three_groups(prototypes):
-    for points in (POINTS, 1e-5 * POINTS + 3):
-        found = transductive_few_shot(points, FEW, prototypes=prototypes)
+    with pytest.warns(UserWarning, match="lies near 3"):
+        far = transductive_few_shot(1e-5 * POINTS + 3, FEW, prototypes=prototypes)
+    for found in (transductive_few_shot(POINTS, FEW, prototypes=prototypes), far):
         assert np.mean(found.labels == TRUTH) > 0.95
         np.testing.assert_allclose(np.sum(found.scores, axis=1), 1, rtol=1e-5)
         np.testing.assert_array_equal(found.labels[FEW >= 0], FEW[FEW >= 0])
