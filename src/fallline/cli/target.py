@@ -252,10 +252,12 @@ def usable_options(name: str, settings: Sequence[str]) -> Generator[None]:
     try:
         yield
     except (TypeError, ValueError, AttributeError) as error:
-        frames = traceback.extract_tb(error.__traceback__)
-        if isinstance(error, InputError) or not any(frame.filename.startswith(_OPTAX) for frame in frames):
+        cause = error.__cause__ if isinstance(error, InputError) and settings else error
+        if cause is None or isinstance(cause, InputError):
             raise
-        expected = f"options that {name} can use; it fails with {_words(error)}"
+        if not any(frame.filename.startswith(_OPTAX) for frame in traceback.extract_tb(cause.__traceback__)):
+            raise
+        expected = f"options that {name} can use; it fails with {_words(cause)}"
         raise InputError("--set", " ".join(settings), expected) from error
 
 
