@@ -66,7 +66,7 @@ class Clock:
 
             return advance
 
-        for module in (loop, pacing):
+        for module in (loop, pacing, sys.modules[fl.minimize.__module__]):
             monkeypatch.setattr(module, "time", self)
         monkeypatch.setattr(loop, "compile_clock", self)
         monkeypatch.setattr(loop, "compiled_start", start)

@@ -43,7 +43,7 @@ def _stage(gradient: Gradient, y: PyTree, root: Array) -> tuple[Array, Array]:
     def column(v: Array) -> Array:
         return trees.flatten(jax.jvp(gradient, (y,), (trees.unflatten(v, y),))[1])
 
-    hessian = _product(root.T, jax.vmap(column, 1, 1)(root))
+    hessian = _product(root.T, jax.lax.map(column, root.T).T)
     scales = jnp.abs(jnp.diag(hessian)) ** -0.5
     values, vectors = jnp.linalg.eigh(scales[:, None] * hessian * scales)
     return _product(root * scales, vectors / jnp.maximum(values, jnp.finfo(root.dtype).eps ** 0.4) ** 0.5), values
