@@ -20,7 +20,7 @@ from fallline._deprecated.renamed import ATTRIBUTES, NAMES
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated; use :DeprecationWarning")
 
-# Parts of the loop and of its files that modules exported for each other. No documentation has named them.
+# Parts of the loop, its files and its drivers that modules exported for each other. No documentation has named them.
 INTERNAL = {
     "core.checkpoint:digest",
     "core.chunk:COUNTED",
@@ -28,6 +28,7 @@ INTERNAL = {
     "core.chunk:Point",
     "core.chunk:compile_together",
     "distributed.processes:BEAT_SECONDS",
+    "policy.rollout:train",
 }
 
 # Signatures that an adapter serves, so that `inspect` does not show them. `test_programs.py` calls each.
@@ -149,6 +150,8 @@ def check_call(release, line):
         return [] if ":".join(defined_at(thing)) in map(current, CALL_FORMS) else ["it has no adapter"]
     if place.endswith(".of_arrays") and parameters == "self, rebuild":  # adapted in every subclass of Problem
         parameters = "self, x, rebuild"
+    if place == ":FiniteSum":  # the keys of `Declared`, which were all that it took
+        parameters = parameters.replace("**declared", "*, lower_bound=, symmetry=")
     module, name = defined_at(thing)
     renames = RENAMED_KEYWORDS.get(module, {}).get(name, {})
     by_keyword = place in BY_KEYWORD.get(release, ())

@@ -198,9 +198,9 @@ def last_iterate(
     **Raises:** `InputError` as these two do.
     """
     schedule = last_iterate_schedule(
-        learning_rate,
-        steps,
-        kind,
+        learning_rate=learning_rate,
+        steps=steps,
+        kind=kind,
         smoothness=smoothness,
         strong_convexity=strong_convexity,
         strong_part=strong_part,
