@@ -39,6 +39,7 @@ WITH_CODE = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", WITH_CODE)
 def test_the_code_blocks_of_a_document_run(path, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -114,6 +115,7 @@ def test_only_the_tracing_subpackage_reads_jaxprs():
     assert readers == {package / "core" / "tracing"}
 
 
+@pytest.mark.slow
 def test_import_loads_nothing_that_only_a_part_needs():
     lazy = ("matplotlib", "sklearn", "rich", "jinja2", "cyclopts", "flax", "scipy.optimize")
     done = python("-c", f"import fallline, sys; print([name for name in {lazy} if name in sys.modules])")
@@ -136,6 +138,7 @@ def test_type_checkers_see_every_room():
     assert {*ROOMS, "compat", "problems"} <= set(dir(fallline))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("room", ["", *ROOMS, "compat", "problems"])
 def test_all_public_names_exist_and_are_documented(room):
     place = getattr(fallline, room) if room else fallline
@@ -156,6 +159,7 @@ def test_a_name_that_there_is_not():
         fallline.zebra  # noqa: B018
 
 
+@pytest.mark.slow
 def test_the_command_says_what_it_can():
     done = python(
         "-c", "import sys; sys.argv = ['fallline', '--help']; from fallline.cli import main; sys.exit(main())"

@@ -69,6 +69,7 @@ def planar():
     return CoupledBilevel(lambda x, y: (x - 1) ** 2 + (y - 2) ** 2, lambda x, y: (y - 2 * x) ** 2, half)
 
 
+@pytest.mark.slow
 def test_finds_the_known_answer_and_warns_at_the_limit(x64):
     options = {"inner_step_size": 0.2, "proximity": 1.0, "penalty": 1.0, "growth": 0.1}
     start = np.array(-2.0), np.array(-4.0)

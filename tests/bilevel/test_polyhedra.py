@@ -43,6 +43,7 @@ def test_half_space_and_affine_set_are_the_closed_forms(x64):
     np.testing.assert_allclose(repeated.project(w), Affine(C, D).project(w), atol=1e-14)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("equations", [False, True])
 def test_polyhedron_is_that_of_scipy(x64, equations):
     given = {"equal": C, "equal_to": D} if equations else {}
@@ -65,6 +66,7 @@ def test_many_rows_and_corners(x64):
     np.testing.assert_allclose(box.project(v), np.clip(v, -1, 1), atol=1e-15)
 
 
+@pytest.mark.slow
 def test_an_empty_set_gives_nan_and_32_bits_stay(x32):
     empty = Polyhedron([[1.0, 0.0], [-1.0, 0.0]], [-1.0, -1.0])
     assert np.isnan(empty.project(np.zeros(2, np.float32))).all()

@@ -34,6 +34,7 @@ def asked(problem, x, y, v):
     return problem.lower_gradient(x, y, data), problem.lower_product(x, y, v, data), problem.measure((x, y)), largest
 
 
+@pytest.mark.slow
 def test_oracles_are_the_derivatives(x64):
     problem = Bilevel(upper, ridge, lower_data=(ROWS, TARGETS))
     gradient, product, measures, largest = asked(problem, X, Y, V)
@@ -46,12 +47,14 @@ def test_oracles_are_the_derivatives(x64):
     np.testing.assert_allclose(largest, np.linalg.norm(gram, 2), rtol=0.05)
 
 
+@pytest.mark.slow
 def test_a_bound_that_holds_y_counts_as_solved(x64):
     problem = Bilevel(upper, lambda x, y: jnp.sum(y), y_set=Box(0.0, 1.0))
     assert float(problem.lower_gradient_norm((X, np.zeros(3)))) == 0
     np.testing.assert_allclose(problem.lower_gradient_norm((X, np.array([0.5, 0.0, 0.0]))), 0.5)
 
 
+@pytest.mark.slow
 def test_a_key_names_a_sample(x64):
     problem = Bilevel(upper, ridge, lower_data=(ROWS, TARGETS), batch_size=5)
     first, second = jax.random.split(jax.random.key(0))
@@ -64,6 +67,7 @@ def test_a_key_names_a_sample(x64):
     np.testing.assert_array_equal(whole.lower_sample(first)[0], ROWS)
 
 
+@pytest.mark.slow
 def test_y_may_be_a_model(x32):
     model = eqx.nn.Linear(3, "scalar", key=jax.random.key(0))
     rows, targets = ROWS.astype(np.float32), TARGETS.astype(np.float32)

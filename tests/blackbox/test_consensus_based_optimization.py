@@ -84,6 +84,7 @@ def test_a_hop_implies_the_gradient(x64):
     assert last.calls.as_dict() == {"value": 100_002}
 
 
+@pytest.mark.slow
 def test_the_consensus_ignores_what_has_no_value():
     cloud, energies = jnp.asarray([[0.0], [1.0], [2.0], [3.0]]), jnp.asarray([jnp.nan, 2e6, 1e6, jnp.inf])
     for alpha in (1e-6, 1e15, np.inf):
@@ -92,6 +93,7 @@ def test_the_consensus_ignores_what_has_no_value():
     assert np.isnan(consensus(cloud, jnp.full(4, jnp.nan), 1.0)).all()
 
 
+@pytest.mark.slow
 def test_nan_is_ignored_for_a_particle_and_an_error_for_all():
     def partly(x):
         return jnp.where(x[0] < 1, jnp.nan, jnp.sum(x**2))
@@ -108,6 +110,7 @@ def test_nan_is_ignored_for_a_particle_and_an_error_for_all():
     assert float(lost.value) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("value", "lowest"), [(lambda x: (x - 0.3) ** 2, 0.3), (lambda x: (x**2 - 1) ** 2, 1)])
 def test_a_function_with_derivatives_from_any_start(value, lowest):
     """The second begins at a maximum, where the gradient is 0."""

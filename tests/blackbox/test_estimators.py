@@ -26,6 +26,7 @@ def ask(estimator, fn=None, key=0):
     return jax.jit(lambda x: estimator.gradient(problem, x, jax.random.key(key)))(X)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("estimator", [forward_differences(200_000), central_differences(200_000)])
 def test_the_mean_of_many_directions_is_the_gradient(estimator, x64):
     gradient = ask(estimator)
@@ -33,6 +34,7 @@ def test_the_mean_of_many_directions_is_the_gradient(estimator, x64):
     np.testing.assert_allclose(gradient, SLOPE + BEND @ X, atol=0.04)
 
 
+@pytest.mark.slow
 def test_the_formulas_in_numpy(x64):
     key = jax.random.key(1)
     u = np.asarray(jax.random.normal(jax.random.split(key)[0], (7, 3)))
@@ -53,6 +55,7 @@ def test_steins_estimate_is_the_hessian(x64):
     np.testing.assert_allclose(found, BEND, atol=0.06)
 
 
+@pytest.mark.slow
 def test_the_points_of_a_direction_share_the_noise(x64):
     problem = simulator(noisy, noisy=True)
     for estimator in (forward_differences(20_000), central_differences(20_000)):
@@ -65,6 +68,7 @@ def test_the_points_of_a_direction_share_the_noise(x64):
     assert central_differences(5).hessian_calls(fl.Objective(quadratic)).as_dict() == {"value": 11}
 
 
+@pytest.mark.slow
 def test_directions_without_a_value_are_left_out(x64):
     def partly(x):
         return jnp.where(x[0] > X[0] + 0.01, jnp.nan, SLOPE @ x)
@@ -76,6 +80,7 @@ def test_directions_without_a_value_are_left_out(x64):
     assert np.isnan(lost).all()
 
 
+@pytest.mark.slow
 def test_the_default_radius_suits_large_points(x32):
     problem, x = fl.Objective(lambda x: jnp.sum(x) / 1e4), np.full(3, 1e4, np.float32)
     gradient = jax.jit(lambda x: forward_differences(50_000).gradient(problem, x, jax.random.key(0)))(x)

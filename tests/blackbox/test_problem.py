@@ -17,6 +17,7 @@ def noisy_in_numpy(x, seed):
     return np.sum(x**2) + np.random.default_rng(seed).standard_normal()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("problem", [simulator(noisy, noisy=True), simulator(noisy_in_numpy, noisy=True, numpy=True)])
 def test_points_with_the_same_key_share_a_sample(problem, x32):
     x, y, key = np.float32([1, 2]), np.float32([0, 1]), jax.random.key(3)
@@ -31,6 +32,7 @@ def test_points_with_the_same_key_share_a_sample(problem, x32):
     assert problem.random
 
 
+@pytest.mark.slow
 def test_a_simulation_in_numpy_runs_as_one_in_jax_does(x64):
     solver, runs = consensus_based_optimization(particles=10), []
     for problem in (simulator(lambda x: (x**2).sum()), simulator(lambda x: np.sum(x**2), numpy=True)):
@@ -40,6 +42,7 @@ def test_a_simulation_in_numpy_runs_as_one_in_jax_does(x64):
     assert runs[1].calls.as_dict() == {"value": 1 + 20 * 11}
 
 
+@pytest.mark.slow
 def test_what_is_no_simulator():
     with pytest.raises(fl.InputError, match="fn: got 3; expected a function"):
         simulator(3)

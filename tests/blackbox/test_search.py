@@ -18,6 +18,7 @@ def waves(x):
     return float(np.sum((x - MINIMUM) ** 2 + 0.2 * (1 - np.cos(12 * (x - MINIMUM)))))
 
 
+@pytest.mark.slow
 def test_it_finds_the_lowest_of_many_minima_and_says_how_sure_it_is():
     asked = []
     found = search(lambda x: asked.append(x) or waves(x), [-2, -2], 2)
@@ -28,6 +29,7 @@ def test_it_finds_the_lowest_of_many_minima_and_says_how_sure_it_is():
     assert str(found).splitlines()[1] == "5 of 5 independent runs agree"
 
 
+@pytest.mark.slow
 def test_units_do_not_matter():
     scale, shift = np.array([1e-6, 1e6]), np.array([1.0, 1e9])
     plain = search(waves, [-2, -2], 2, calls=2000)
@@ -48,6 +50,7 @@ def test_a_function_in_jax_is_compiled_and_one_that_branches_is_not():
         assert found.calls == calls
 
 
+@pytest.mark.slow
 def test_a_minimum_on_the_bounds_and_a_coordinate_without_room():
     found = search(lambda x: x[0] - x[1] + x[2], [-1, 0, 5], [1, 3, 5])
     np.testing.assert_allclose(found.x, [-1, 3, 5], atol=1e-4)
@@ -62,6 +65,7 @@ def test_points_without_a_value_are_ignored_and_counted():
         search(lambda x: math.nan, [-2, -2], 2)
 
 
+@pytest.mark.slow
 def test_runs_that_end_elsewhere_on_the_same_level_agree():
     found = search(lambda x: np.sum(np.round(5 * x) ** 2), [-1, -1], 1, calls=5000)
     assert np.ptp(found.ends, axis=0).max() > 0.02

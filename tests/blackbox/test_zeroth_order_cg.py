@@ -90,6 +90,7 @@ def test_algorithm_4(x64):
         np.testing.assert_allclose(state.x, x, rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_the_inexact_projection_is_the_projection(x64):
     ball, x, g = Ball(1.0), np.array([0.3, 0.1]), np.array([-2.0, 5.0])
     found, rounds = inexact_projection(ball.lmo, jnp.asarray(x), jnp.asarray(g), 2.0, 1e-4)
@@ -101,6 +102,7 @@ def test_the_inexact_projection_is_the_projection(x64):
     assert rounds == 1
 
 
+@pytest.mark.slow
 def test_a_run_ends_at_the_solution_and_its_gap_says_so(x32):
     options = {"steps": 400, "key": 0, "record": ("value", "gap")}
     found = fl.minimize(PROBLEM, START.astype(np.float32), zeroth_order_cg(), **options)
@@ -119,6 +121,7 @@ def test_the_papers_settings():
     assert paper_schedule("accelerated", 10, dimension=7)["estimator"].directions == 110 * 12 * 10
 
 
+@pytest.mark.slow
 def test_what_the_methods_refuse():
     start = START.astype(np.float32)
     for problem, x0, words in (

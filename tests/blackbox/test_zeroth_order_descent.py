@@ -38,6 +38,7 @@ def run(solver, fn, x, steps):
     return state
 
 
+@pytest.mark.slow
 def test_the_cubic_step_is_the_minimum_of_the_model(x64):
     draw, step = np.random.default_rng(0), jax.jit(cubic_step)
     for i in range(6):

@@ -42,6 +42,7 @@ def test_saddle_has_the_known_direction_and_decrease():
     assert abs(c.step) == pytest.approx(1.0) and c.decrease == pytest.approx(0.25)
 
 
+@pytest.mark.slow
 def test_minimum_bounds_the_smallest_eigenvalue():
     rng = np.random.default_rng(0)
     q = np.linalg.qr(rng.standard_normal((30, 30)))[0]
@@ -53,11 +54,13 @@ def test_minimum_bounds_the_smallest_eigenvalue():
     assert int(c.calls.hvp) >= 30 and c.largest == pytest.approx(4, rel=1e-12)
 
 
+@pytest.mark.slow
 def test_flat_minimum_is_second_order_stationary_only():
     c = fl.certify(lambda x: x[0] ** 2 + x[1] ** 4, np.zeros(2))
     assert c.verdict is Verdict.SECOND_ORDER_STATIONARY
 
 
+@pytest.mark.slow
 def test_degenerate_saddle_is_not_called_a_minimum():
     # The Hessian at 0 is diag(2, 0), but −y⁴ falls: no second-order test can see it.
     c = fl.certify(lambda x: x[0] ** 2 - x[1] ** 4, np.zeros(2))
@@ -71,6 +74,7 @@ def test_linear_objective_is_not_stationary():
         fl.escape(c)
 
 
+@pytest.mark.slow
 def test_verdict_does_not_depend_on_the_units_of_the_value():
     for scale in (1e-12, 1.0, 1e12):
 
@@ -82,12 +86,14 @@ def test_verdict_does_not_depend_on_the_units_of_the_value():
         assert fl.certify(fn, np.array([0.1, 0.5])).verdict is Verdict.NOT_STATIONARY
 
 
+@pytest.mark.slow
 def test_float32_point():
     with jax.enable_x64(False):
         c = fl.certify(lambda x: x[0] ** 2 - x[1] ** 2 + x[1] ** 4, np.zeros(2, np.float32))
     assert c.verdict is Verdict.STRICT_SADDLE and np.asarray(c.direction).dtype == np.float32
 
 
+@pytest.mark.slow
 def test_pytree_point_and_direction():
     def fn(p):
         return p["a"] ** 2 - jnp.sum(p["b"] ** 2) + jnp.sum(p["b"] ** 4)
@@ -120,6 +126,7 @@ def test_rotation():
     assert bounded.verdict is Verdict.GLOBAL_MINIMUM
 
 
+@pytest.mark.slow
 def test_phase_of_complex_variables():
     # Σᵢ (|zᵢ|² − 1)²-like through one measurement: f(z) = (|aᴴz|² − 1)² + |bᴴz|², z ∈ C².
     def fn(z):
@@ -238,6 +245,7 @@ AWAY = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", AWAY)
 def test_a_kink_matters_only_where_the_point_sits_on_it(name):
     fn, x, distance = AWAY[name]
@@ -280,6 +288,7 @@ LIES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LIES)
 def test_one_lower_value_voids_a_minimum(name):
     problem, x, less = LIES[name]
@@ -296,6 +305,7 @@ def test_positive_curvature_is_no_minimum_where_it_changes_within_newtons_step(p
     assert c.verdict is Verdict.SECOND_ORDER_STATIONARY and c.lower > 0 and c.distance is None
 
 
+@pytest.mark.slow
 def test_the_minimum_is_within_the_distance_that_was_proved():
     # ½(x − a)ᵀH(x − a) + Σ(x − a)⁴, looked at from a short way off.
     rng = np.random.default_rng(3)
@@ -314,6 +324,7 @@ def mixture(p, data):
     return -jnp.mean(jax.nn.logsumexp(weight - 0.5 * z**2 - p["width"], axis=1))
 
 
+@pytest.mark.slow
 def test_a_mixture_that_is_certified_cannot_be_improved():
     """From equal means some fits part and some do not: only where a push changes nothing may it be a minimum."""
     solver, minima = fl.optimizer(optax.lbfgs), 0
@@ -364,6 +375,7 @@ UNFINISHED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", UNFINISHED)
 @pytest.mark.parametrize("bits", [32, 64])
 def test_one_coordinate_hides_nothing_of_the_others(name, bits):
@@ -373,6 +385,7 @@ def test_one_coordinate_hides_nothing_of_the_others(name, bits):
             assert fl.certify(problem, x).verdict is Verdict.NOT_STATIONARY
 
 
+@pytest.mark.slow
 def test_a_bound_that_is_met_exactly_needs_no_derivatives():
     for fn in (lambda x: jnp.max(jnp.abs(x)), jnp.linalg.norm):  # a kink; a gradient of 0/0
         assert fl.certify(fn, np.zeros(3)).verdict is Verdict.INCONCLUSIVE
@@ -387,6 +400,7 @@ def test_a_function_without_derivatives_is_refused():
         fl.certify(loop, np.zeros(2))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dense", [True, False])
 def test_derivatives_without_a_value_are_said(dense, monkeypatch):
     if not dense:
@@ -420,6 +434,7 @@ def test_smooth_can_be_declared_and_is_still_checked():
     assert not c.is_minimum
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("power", [3, 4, 6])
 def test_a_hessian_that_is_exactly_zero_is_no_kink(power):
     # Σ xᵢᵖ is flat at 0 to second order: nothing is decided, and nothing is called a kink.
@@ -441,6 +456,7 @@ def trap(n, seed=0):
     return jnp.asarray(np.concatenate([rng.uniform(1, 100, n - 1), [-0.02]]))
 
 
+@pytest.mark.slow
 @pytest.mark.optimized
 def test_the_trap_is_never_called_a_minimum():
     """One eigenvalue −0.02 under n − 1 in [1, 100]: twenty steps see nothing of it, and must say so."""
@@ -454,6 +470,7 @@ def test_the_trap_is_never_called_a_minimum():
     assert false <= 100 * delta
 
 
+@pytest.mark.slow
 def test_the_trap_is_found_with_more_products():
     fn, args = quadratic(trap(100_000))
     c = fl.certify(fn, np.zeros(100_000), args=args, key=1)
@@ -472,6 +489,7 @@ def test_lanczos_certifies_a_minimum_with_its_probability():
     assert c.rayleigh >= float(d.min()) - 1e-9
 
 
+@pytest.mark.slow
 def test_lower_bound_holds_over_seeds_and_matches_the_dense_verdict(monkeypatch):
     monkeypatch.setattr(module, "DENSE_LIMIT", 1)
     rng = np.random.default_rng(2)
@@ -490,6 +508,7 @@ def test_few_distinct_eigenvalues_end_the_iteration_early():
     assert c.verdict is Verdict.LOCAL_MINIMUM and c.lower == pytest.approx(1, abs=1e-9)
 
 
+@pytest.mark.slow
 def test_the_account_counts_real_products():
     count = 0
 
@@ -516,6 +535,7 @@ def test_the_account_counts_real_products():
         assert count == int(c.calls.hvp)
 
 
+@pytest.mark.slow
 @pytest.mark.optimized
 def test_million_parameter_network_holds_few_vectors():
     """The compiled Lanczos chunk of a 1M-parameter tanh network needs at most five vectors."""

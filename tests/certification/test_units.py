@@ -15,6 +15,7 @@ from fallline import Verdict
 NOISE, STEPS = np.random.default_rng(0).normal(size=30), np.arange(30.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_no_verdict_on_generated_points_is_false(dtype, kind):
     rng, (right, false), found = np.random.default_rng([len(kind), dtype.itemsize]), KINDS[kind], Counter()
@@ -26,6 +27,7 @@ def test_no_verdict_on_generated_points_is_false(dtype, kind):
     assert found[right] >= 12, found
 
 
+@pytest.mark.slow
 def test_a_side_minimum_over_unix_time_is_not_called_global(x64):
     def model(p, t):
         return p[0] + p[1] * t + p[2] * jnp.sin(p[3] * (t - t[0]))
@@ -70,6 +72,7 @@ def test_on_a_kink_a_wrong_bias_is_seen(x64):
     assert loss(fl.escape(found)) == pytest.approx(found.value - found.decrease)
 
 
+@pytest.mark.slow
 def test_a_smooth_peak_at_a_julian_date_has_no_kink(x64):
     def model(p, t):
         return p[0] * jnp.exp(-0.5 * ((t - p[1]) / p[2]) ** 2)
@@ -84,6 +87,7 @@ def test_a_smooth_peak_at_a_julian_date_has_no_kink(x64):
     np.testing.assert_allclose(fit.uncertainty.standard_errors, errors, rtol=0.03)
 
 
+@pytest.mark.slow
 def test_the_default_solver_leaves_a_saddle_far_from_the_origin(x64):
     def loss(x):
         return (1e3 * (x[0] - 1.7e9)) ** 2 + (((x[1] - 2.46e6) / 0.01) ** 2 - 1) ** 2
@@ -97,6 +101,7 @@ def test_a_point_off_its_constraint_is_infeasible_far_from_the_origin(x64):
     assert found.verdict is Verdict.NOT_STATIONARY and "off by 50" in found.reason
 
 
+@pytest.mark.slow
 def test_matrix_products_of_a_certificate_keep_all_bits(x32):
     seen = []
 

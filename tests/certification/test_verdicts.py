@@ -71,6 +71,7 @@ KINDS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_no_verdict_is_false(dtype, kind):
     rng = np.random.default_rng([len(kind), dtype.itemsize])

@@ -38,6 +38,7 @@ def claim(value=0.5, control=2.0, hypothesis=0.0, **options):
 # --- checks ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "relation", "interval", "met"),
     [

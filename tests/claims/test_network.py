@@ -11,6 +11,7 @@ from fallline.claims.tables import standardized
 from fallline.problems.digits import digits
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("draw", [np.random.default_rng(3), jax.random.key(3)], ids=["generator", "key"])
 def test_weights_have_the_variance_two_over_the_inputs_and_biases_are_zero(draw):
     x = start(draw)
@@ -21,6 +22,7 @@ def test_weights_have_the_variance_two_over_the_inputs_and_biases_are_zero(draw)
     assert not jnp.any(x["in_bias"]) and not jnp.any(x["out_bias"])
 
 
+@pytest.mark.slow
 def test_the_loss_is_the_cross_entropy():
     (pixels, labels), _ = split(100)
     x = start(jax.random.key(0))

@@ -295,6 +295,7 @@ def broken(*_, **__):
     raise RuntimeError("a\nbug")
 
 
+@pytest.mark.slow
 def test_internal_error_is_code_1_and_points_to_debug(run, monkeypatch):
     monkeypatch.setattr(solving.loop, "run", broken)
     assert run(*ROSENBROCK) == (1, "", "fallline: internal error, RuntimeError: a bug (--debug shows where)\n")

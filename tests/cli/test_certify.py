@@ -22,6 +22,7 @@ def saddle(x, curvature=1.0):
     return np.sum(0.5 * h * x**2 + 0.25 * x**4)
 
 
+@pytest.mark.slow
 def test_a_run_that_stopped_at_the_saddle_gets_the_way_out(run, folder):
     assert run("solve", *SADDLE, "--out", "r").code == 0
     code, out, err = run("certify", "r")
@@ -40,6 +41,7 @@ def test_a_run_that_stopped_at_the_saddle_gets_the_way_out(run, folder):
     assert "Strict saddle" in page and "escape.npz" in page
 
 
+@pytest.mark.slow
 def test_the_escape_goes_on_to_a_minimum(run):
     run("solve", *SADDLE, "--option", "curvature=4.0", "--out", "r")
     run("certify", "r", "--quiet")
@@ -80,6 +82,7 @@ def test_a_point_in_a_file_is_certified_alone(run, folder, file):
     assert run(*words, "--json").json["rayleigh"] == pytest.approx(-2, abs=1e-12)
 
 
+@pytest.mark.slow
 def test_the_way_out_of_the_autoencoder_s_zero_is_the_first_principal_component(run, folder):
     # f = ‖X‖² − 2 tr(E D C) + …, C = XᵀX/n: along (u, u)/√2, u the component, the curvature is −2σ₁².
     np.savez("zero.npz", encode=np.zeros((64, 1)), decode=np.zeros((1, 64)))
@@ -96,6 +99,7 @@ def test_the_way_out_of_the_autoencoder_s_zero_is_the_first_principal_component(
     assert "The way out" in page and "principal component 1" in page
 
 
+@pytest.mark.slow
 def test_a_file_s_function_is_certified_at_its_run_s_point(run, folder):
     (folder / "loss.py").write_text(
         "import jax.numpy as jnp, numpy as np\nx0 = np.array([0.0, 2.0])\n"
@@ -121,6 +125,7 @@ def test_weights_on_kinks_in_a_file_get_the_verdict_that_python_gives(run, folde
     assert (code, err) == (0, "") and out.startswith("local minimum: ") and "across the kinks" in out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [32, 64])
 def test_a_run_is_certified_in_its_own_precision(run, bits):
     run("solve", *SADDLE, "--precision", bits, "--out", "r")
@@ -137,6 +142,7 @@ def test_a_folder_may_have_the_name_of_a_problem(run):
     assert at.json["problem"]["options"]["dimension"] == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("of", ["run", "point"])
 def test_the_command_repeats_the_certificate(run, folder, of):
     np.save("zero.npy", np.zeros(4))

@@ -62,6 +62,7 @@ def claims(monkeypatch, tmp_path):
     return put
 
 
+@pytest.mark.slow
 def test_each_finding_is_printed_and_all_reproduced_is_code_0(run, claims):
     claims(claim(), claim("two", control=np.nan))
     code, out, err = run("claim", "diffgrad", "perturbed_gradient_descent")
@@ -106,6 +107,7 @@ def test_a_method_that_is_named_twice_is_measured_once(run, claims):
     assert measured == [Scale.SMALL]
 
 
+@pytest.mark.slow
 def test_the_sources_are_read_before_the_run(run, claims):
     """An edit while it runs does not pass for what was measured."""
     read = []
@@ -233,6 +235,7 @@ sys.exit(main(sys.argv[1:]))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("quiet", [False, True])
 def test_bars_in_a_real_terminal(quiet):
     leader, follower = pty.openpty()

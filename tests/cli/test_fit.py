@@ -46,6 +46,7 @@ def test_a_decay_needs_no_start(run, folder):
     assert result.json["verdict"] == "global minimum"
 
 
+@pytest.mark.slow
 def test_a_wave_from_a_bad_start_and_from_many(run, folder):
     """From one start the fit ends at a worse minimum, and does not claim to be the best."""
     x = np.linspace(0, 12, 60)

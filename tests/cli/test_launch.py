@@ -63,6 +63,7 @@ def unbroken(tmp_path_factory):
     return bits(done.stdout)[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", [0, 1])
 def test_a_killed_process_is_named_and_the_run_goes_on_to_the_same_bits(tmp_path, unbroken, victim):
     run = launch(2, SCRIPTS / "resumable.py", tmp_path, STEPS)
@@ -79,6 +80,7 @@ def test_a_killed_process_is_named_and_the_run_goes_on_to_the_same_bits(tmp_path
     assert bits(output) == [unbroken, unbroken]
 
 
+@pytest.mark.slow
 def test_a_frozen_process_is_named_within_the_heartbeat(tmp_path):
     run = launch(2, SCRIPTS / "resumable.py", tmp_path, 10**6, flags=("--heartbeat", "3"))
     wait_for(lambda: any((tmp_path / "run").glob("*.checkpoint")))
@@ -90,6 +92,7 @@ def test_a_frozen_process_is_named_within_the_heartbeat(tmp_path):
     assert not any(map(running, pids))
 
 
+@pytest.mark.slow
 def test_output_has_the_number_of_its_process_and_arguments_are_passed(tmp_path):
     file = script(tmp_path, "import sys\nprint(sys.argv[1:])\nprint('wrong', file=sys.stderr)\n")
     run = launch(3, file, "--steps", "7")
@@ -99,6 +102,7 @@ def test_output_has_the_number_of_its_process_and_arguments_are_passed(tmp_path)
     assert sorted(said.splitlines()) == [f"[{rank}] wrong" for rank in range(3)]
 
 
+@pytest.mark.slow
 def test_a_script_that_fails_gives_its_own_exit_code_and_ends_the_rest(tmp_path):
     text = "import os, sys, time\nif os.environ['FALLLINE_LAUNCH_RANK'] == '1':\n    sys.exit(7)\ntime.sleep(600)\n"
     run = launch(2, script(tmp_path, text))
@@ -107,6 +111,7 @@ def test_a_script_that_fails_gives_its_own_exit_code_and_ends_the_rest(tmp_path)
     assert "process 1 of 2 ended with exit code 7" in said
 
 
+@pytest.mark.slow
 def test_ctrl_c_lets_the_processes_end_by_themselves(tmp_path):
     text = (
         "import signal, sys, time\n"
@@ -124,6 +129,7 @@ def test_ctrl_c_lets_the_processes_end_by_themselves(tmp_path):
     assert "interrupted" in said
 
 
+@pytest.mark.slow
 def test_ctrl_c_for_the_launcher_alone_ends_them_too(tmp_path):
     run = launch(2, script(tmp_path, "import time\ntry: print('ready'), time.sleep(600)\nfinally: print('ending')\n"))
     assert {run.stdout.readline() for _ in range(2)} == {"[0] ready\n", "[1] ready\n"}
@@ -133,6 +139,7 @@ def test_ctrl_c_for_the_launcher_alone_ends_them_too(tmp_path):
     assert sorted(output.splitlines()) == ["[0] ending", "[1] ending"]
 
 
+@pytest.mark.slow
 def test_nothing_is_left_when_the_launcher_is_killed(tmp_path):
     """Neither a process that never joins, nor one that is stopped, nor what they have started."""
     text = (
@@ -148,6 +155,7 @@ def test_nothing_is_left_when_the_launcher_is_killed(tmp_path):
     wait_for(lambda: not any(map(running, pids)), 15)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("what", "where", "who", "code", "said"),
     [
@@ -182,6 +190,7 @@ if os.environ["FALLLINE_LAUNCH_RANK"] == "0":
 LOCKED = "lock = ctypes.create_string_buffer(64); [ctypes.CDLL(None).pthread_mutex_lock(lock) for _ in 'ab']"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("does", "code", "said"),
     [
@@ -204,6 +213,7 @@ def test_who_is_in_trouble_while_the_other_waits(tmp_path, capsys, does, code, s
     assert said in last
 
 
+@pytest.mark.slow
 def test_one_that_computes_is_waited_for_unless_patience_has_an_end(tmp_path, capsys):
     work = "import time\nend = time.time() + 3\nwhile time.time() < end: pass"
     text = PAIR.replace("SECONDS", "6") + f"join(1); subprocess.run([sys.executable, '-c', {work!r}])\n{work}"
@@ -213,6 +223,7 @@ def test_one_that_computes_is_waited_for_unless_patience_has_an_end(tmp_path, ca
     assert "process 1 of 2 lets others wait for more than 2 s, at script.py:9;" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_port_that_is_taken_is_named(tmp_path, capsys):
     """Only a script that chooses one itself can meet it: `join` needs none."""
     with socket.socket(socket.AF_INET6) as taken:
@@ -224,6 +235,7 @@ def test_a_port_that_is_taken_is_named(tmp_path, capsys):
     assert f"fallline: port {port} is taken; " in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_reader_that_goes_away_ends_the_run(tmp_path):
     with launch(2, script(tmp_path, "while True: print('more')\n")) as run:
         run.stdout.readline()
@@ -232,6 +244,7 @@ def test_a_reader_that_goes_away_ends_the_run(tmp_path):
     assert run.returncode == 0
 
 
+@pytest.mark.slow
 def test_both_ways_to_see_what_processes_do_agree():
     listed, read = _from_ps(), _from_proc()
     for number in (os.getpid(), os.getppid()):
@@ -239,6 +252,7 @@ def test_both_ways_to_see_what_processes_do_agree():
         assert listed[number].seconds == pytest.approx(read[number].seconds, abs=1.5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [

@@ -32,6 +32,7 @@ PROBLEMS = {
 }
 
 
+@pytest.mark.slow
 def test_list_names_every_problem_method_and_optimizer(run):
     code, out, err = run("list")
     assert (code, err) == (0, "")
@@ -40,6 +41,7 @@ def test_list_names_every_problem_method_and_optimizer(run):
     assert max(map(len, out.splitlines())) <= 100
 
 
+@pytest.mark.slow
 def test_list_for_programs_holds_the_same_names(run):
     found = run("list", "--json").json
     assert set(found) == {"problems", "methods", "optax"}
@@ -80,6 +82,7 @@ def test_show_of_a_method_names_its_source_and_options_in_kebab_and_snake(run):
     assert found["source"].endswith("How to Escape Saddle Points Efficiently, ICML 2017, arXiv 1703.00887")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["list", "show", "solve", "resume", "race", "certify", "claim"])
 def test_help_of_every_command(run, command):
     code, out, err = run(command, "--help")
@@ -211,6 +214,7 @@ def test_version_is_the_package_s(run):
     assert run("--version") == (0, f"{fl.__version__}\n", "")
 
 
+@pytest.mark.slow
 def test_every_optimizer_listed_can_take_a_step():
     problem = fl.Objective(lambda x: jnp.sum(x**2))
     for name in optax_factories():

@@ -7,6 +7,8 @@ import subprocess
 import sys
 import time
 
+import pytest
+
 FALLLINE = (sys.executable, "-m", "fallline")
 # Each evaluation leaves a mark, so that the test knows when the loop runs; a step changes nothing that counts.
 SLOW = """
@@ -27,6 +29,7 @@ def slow(x):
 """
 
 
+@pytest.mark.slow
 def test_interrupt_ends_the_run_with_status_and_report(folder):
     (folder / "slow.py").write_text(SLOW)
     words = ("solve", "slow.py:slow", "--with", "sgd", "--set", "learning_rate=1e-9", "--tolerance", "0")
@@ -56,6 +59,7 @@ def test_interrupt_ends_the_run_with_status_and_report(folder):
     assert marks.stat().st_size == found["calls"]["gradient"] == step + 1
 
 
+@pytest.mark.slow
 def test_a_reader_that_goes_away_is_no_error(folder):
     process = subprocess.Popen(
         [*FALLLINE, "list"],

@@ -54,6 +54,7 @@ def values(seed, rate, steps):
     return 0.5 * (1 - rate) ** (2 * np.arange(steps + 1)) * np.sum((start(seed) - TARGET) ** 2)
 
 
+@pytest.mark.slow
 def test_the_table_is_that_of_the_closed_form(run):
     code, out, err = run(*BOWL, "--cost", 8, "--seeds", 3)
     assert (code, err) == (0, "")
@@ -65,6 +66,7 @@ def test_the_table_is_that_of_the_closed_form(run):
         assert line.split()[:7] == [name, *expected, "budget", "7", "8"]
 
 
+@pytest.mark.slow
 def test_json_agrees_with_race(run):
     words = ("--with", "adam,lbfgs", "--set", "adam.learning_rate=0.02", "--cost", 30, "--seeds", 2)
     found = run("race", "rosenbrock", *words, "--option", "dimension=4", "--weights", "value=0.25", "--json").json
@@ -82,6 +84,7 @@ def test_json_agrees_with_race(run):
     assert all(set(row["calls"]) == {"gradient"} for row in found["table"])
 
 
+@pytest.mark.slow
 def test_the_report_holds_page_picture_curves_and_table(run, folder):
     code, out, _ = run(*BOWL, "--cost", 8, "--seeds", 2, "--out", "r")
     assert code == 0 and out.endswith("report: r/index.html\n")
@@ -108,6 +111,7 @@ def test_the_report_holds_page_picture_curves_and_table(run, folder):
     assert found["problem"]["name"] == "bowl.py:bowl"
 
 
+@pytest.mark.slow
 def test_minibatches_cost_their_share(run):
     words = (
         "--with",
@@ -137,6 +141,7 @@ def test_init_is_where_all_runs_start(run):
         assert rows[name]["lowest"] == rows[name]["highest"] == pytest.approx(gap * (1 - rate) ** 6, rel=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("bits", "dtype"), [(32, np.float32), (64, np.float64)])
 def test_precision_is_that_of_the_runs(run, bits, dtype):
     words = ("--with", "sgd", "--set", "sgd.learning_rate=1e-4", "--cost", 20, "--precision", bits)
@@ -146,6 +151,7 @@ def test_precision_is_that_of_the_runs(run, bits, dtype):
     assert (float(np.float32(value)) == value) == (dtype is np.float32)
 
 
+@pytest.mark.slow
 def test_the_command_repeats_the_race(run):
     np.save("start.npy", np.ones(3))
     first = run(*BOWL, "--cost", 6.5, "--seeds", 2, "--weights", "gradient=0.5", "--init", "start.npy", "--json").json

@@ -63,6 +63,7 @@ def process(*words, command=FALLLINE):
     )  # fmt: skip
 
 
+@pytest.mark.slow
 def test_kill_9_and_resume_end_in_the_report_of_the_unbroken_run(slow, folder, run):
     assert run(*slow, "--out", "whole").code == 5
     kept, often = folder / "kept", (sys.executable, "-c", OFTEN)
@@ -91,6 +92,7 @@ def test_kill_9_and_resume_end_in_the_report_of_the_unbroken_run(slow, folder, r
     assert json.loads((folder / "broken/run.json").read_text())["checkpoint"] == str(kept)
 
 
+@pytest.mark.slow
 def test_interrupt_and_resume_end_in_the_report_of_the_unbroken_run(slow, folder, run):
     assert run(*slow, "--out", "whole").code == 5
     running = process(*slow, "--checkpoint", "kept", "--out", "broken", command=(sys.executable, "-c", OFTEN))
@@ -109,6 +111,7 @@ def test_interrupt_and_resume_end_in_the_report_of_the_unbroken_run(slow, folder
     assert "Certificate" not in (folder / "broken/index.html").read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [ROSENBROCK, PGD], ids=["adam", "perturbed"])
 def test_a_run_goes_on_beyond_its_step_limit(run, folder, words):
     assert run(*words, "--steps", 400, "--out", "whole").code in (0, 5)
@@ -122,6 +125,7 @@ def test_a_run_goes_on_beyond_its_step_limit(run, folder, words):
     same(folder / "whole", folder / "more")
 
 
+@pytest.mark.slow
 def test_everything_that_was_asked_for_is_asked_for_again(run, folder):
     np.save("start.npy", np.linspace(-1, 1, 4))
     words = ("solve", "rosenbrock", "--option", "dimension=4", "--with", "noisy-sgd", "--set", "learning_rate=1e-4",
@@ -136,6 +140,7 @@ def test_everything_that_was_asked_for_is_asked_for_again(run, folder):
     assert run("resume", "kept", "--quiet")[1:] == ("", "")
 
 
+@pytest.mark.slow
 def test_the_folder_is_whole_before_the_run(run, folder, monkeypatch):
     from fallline.cli import solving
 
@@ -195,6 +200,7 @@ def test_a_full_disk_is_one_line_and_the_run_goes_on(run, folder, monkeypatch):
     assert run("resume", "kept").out.startswith("step limit at step 20\n")
 
 
+@pytest.mark.slow
 def test_another_function_in_the_same_file_is_another_run(run, folder):
     (folder / "loss.py").write_text("import numpy as np\nx0 = np.ones(2)\ndef f(x): return (x**2).sum()\n")
     sgd = ("--with", "sgd", "--set", "learning_rate=0.1", "--steps", 3)
@@ -204,6 +210,7 @@ def test_another_function_in_the_same_file_is_another_run(run, folder):
     assert code == 2 and "its problem is different" in err
 
 
+@pytest.mark.slow
 def test_a_report_of_another_run_is_not_overwritten(run, folder):
     run(*ROSENBROCK, "--steps", 5, "--checkpoint", "kept", "--out", "r")
     (folder / "r/index.html").unlink()
@@ -254,6 +261,7 @@ def places(folder):
     yield from [("kept/link.py",), ("nowhere/../kept/loss.py",), ("loss.py", "."), ("loss.py", "/proc/self/cwd")]
 
 
+@pytest.mark.slow
 def test_code_that_came_with_the_folder_is_not_run_unasked(run, sent):
     assert run("resume", "kept").code == 5 and (sent / "ran").exists()  # the user's own
     (sent / "ran").unlink()
@@ -285,6 +293,7 @@ def test_in_a_terminal_the_user_is_asked(answer, code, run, sent, monkeypatch):
     assert f"{sent}/kept/loss.py" in found.err and "Run it? [y/N]" in found.err
 
 
+@pytest.mark.slow
 def test_certify_does_not_run_it_either(run, sent):
     assert run("solve", "loss.py:f", *SGD, "--out", "r").code == 5
     assert run("certify", "r", "--quiet").code == 0

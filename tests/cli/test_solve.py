@@ -128,6 +128,7 @@ WITH = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("solver", WITH)
 @pytest.mark.parametrize("problem", BUILT_IN)
 def test_every_built_in_problem_runs_and_its_value_is_that_of_numpy(run, problem, solver):
@@ -146,6 +147,7 @@ def test_every_built_in_problem_runs_and_its_value_is_that_of_numpy(run, problem
         assert found["value"] < bound
 
 
+@pytest.mark.slow
 def test_options_and_init_reach_the_known_minimum(run):
     # f = −2x₁² + ¼x₁⁴ + …: the minima are at ±2 e₁, with the value −4.
     np.save("start.npy", np.array([0.1, 0.2, -0.3]))
@@ -156,6 +158,7 @@ def test_options_and_init_reach_the_known_minimum(run):
     assert "value -4," in out and "distance to the nearest minimizer: " in out
 
 
+@pytest.mark.slow
 def test_measured_distances_are_printed_with_the_result(run):
     out = run("solve", "saddle", *SGD).out
     assert out.splitlines()[0] == "converged by gradient_norm(1e-06) at step 0"
@@ -165,6 +168,7 @@ def test_measured_distances_are_printed_with_the_result(run):
 # --- file.py:function -----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_file_with_an_array_ends_at_the_closed_form(run, bowl):
     bowl("array")
     code, _, err = run("solve", "bowl.py:bowl", *SGD, "--steps", 7, "--out", "r")
@@ -173,6 +177,7 @@ def test_file_with_an_array_ends_at_the_closed_form(run, bowl):
     assert arrays("r/start.npz")["x"].tolist() == [3, 4, 5]
 
 
+@pytest.mark.slow
 def test_file_with_a_pytree_ends_at_the_closed_form_whatever_its_names(run, bowl):
     bowl("tree")
     assert run("solve", "bowl.py:tree", *SGD, "--steps", 7, "--out", "r").code == 5
@@ -182,6 +187,7 @@ def test_file_with_a_pytree_ends_at_the_closed_form_whatever_its_names(run, bowl
     assert point["b"] == pytest.approx(descent(np.ones(3), 7), rel=1e-14)
 
 
+@pytest.mark.slow
 def test_file_with_a_function_of_a_key_starts_where_the_seed_says(run, bowl):
     bowl("key")
     starts = []
@@ -200,6 +206,7 @@ def test_file_with_an_instance_brings_start_and_measure(run, bowl):
     assert found["measure"]["distance"] == pytest.approx(0.75**4 * np.linalg.norm(TARGET), rel=1e-14)
 
 
+@pytest.mark.slow
 def test_file_with_a_model_is_trained_although_a_model_can_be_called(run, folder):
     # One weight w from 0, loss (w − 1)²: each step of 0.25 halves the distance to 1.
     (folder / "model.py").write_text(
@@ -212,6 +219,7 @@ def test_file_with_a_model_is_trained_although_a_model_can_be_called(run, folder
     assert arrays("r/point.npz")["weight"] == pytest.approx(1 - 0.5**5, rel=1e-14)
 
 
+@pytest.mark.slow
 def test_files_beside_the_file_can_be_imported(run, folder):
     (folder / "there").mkdir()
     (folder / "there" / "beside.py").write_text("import numpy as np\nSTART = np.ones(2)\n")
@@ -219,6 +227,7 @@ def test_files_beside_the_file_can_be_imported(run, folder):
     assert run("solve", "there/main.py:f", *SGD).code == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", ["start.npz", "start.npy"])
 def test_init_is_where_the_run_starts(run, bowl, file):
     bowl("none")
@@ -229,6 +238,7 @@ def test_init_is_where_the_run_starts(run, bowl, file):
     assert arrays("r/point.npz")["x"] == pytest.approx(descent(start, 3), rel=1e-14)
 
 
+@pytest.mark.slow
 def test_init_of_a_pytree_may_leave_the_form_to_its_names(run, bowl):
     bowl("none")
     np.savez("start.npz", **{"a/deep": np.zeros(3), "b": np.ones(3)})
@@ -246,6 +256,7 @@ def test_tolerance_ends_the_run_at_the_step_of_the_closed_form(run, bowl):
     assert found["status"] == {"name": "converged", "by": "gradient_norm(0.001)", "step": step, "advice": ""}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("bits", "dtype"), [(32, "float32"), (64, "float64")])
 def test_precision_is_that_of_the_run(run, bowl, bits, dtype):
     bowl("narrow")
@@ -261,6 +272,7 @@ def test_precision_is_that_of_the_run(run, bowl, bits, dtype):
 PGD = {"step_size": 0.05, "patience": 50}
 
 
+@pytest.mark.slow
 def test_json_agrees_with_minimize(run):
     words = [w for name, value in PGD.items() for w in ("--set", f"{name}={value}")]
     found = run("solve", "saddle", "--with", "perturbed-gradient-descent", *words, "--seed", 5, "--json").json
@@ -286,12 +298,14 @@ RANDOM = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", RANDOM)
 def test_seed_decides_what_is_random(run, kind):
     values = [run("solve", *RANDOM[kind], "--seed", s, "--json").json["value"] for s in (1, 1, 2)]
     assert values[0] == values[1] != values[2]
 
 
+@pytest.mark.slow
 def test_history_is_that_of_the_solution(run):
     assert run("solve", "rosenbrock", "--with", "adam", "--set", "learning_rate=0.02", "--steps", 40, "--out", "r")
     with open("r/history.csv", newline="") as file:
@@ -306,12 +320,14 @@ def test_history_is_that_of_the_solution(run):
     assert arrays("r/point.npz")["x"].tolist() == np.asarray(solution.x).tolist()
 
 
+@pytest.mark.slow
 def test_run_json_is_what_json_prints(run):
     found = run("solve", "rosenbrock", *SGD, "--steps", 3, "--out", "r", "--json").json
     with open("r/run.json") as file:
         assert json.load(file) == found
 
 
+@pytest.mark.slow
 def test_a_diverging_run_leaves_a_report_that_can_be_read(run):
     code, _, err = run("solve", "rosenbrock", "--with", "sgd", "--set", "learning_rate=0.1", "--out", "r")
     assert code == 3
@@ -331,6 +347,7 @@ REPEATED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", REPEATED)
 def test_the_command_in_the_report_repeats_the_run_bit_for_bit(run, bowl, folder, case):
     bowl("key")
@@ -345,6 +362,7 @@ def test_the_command_in_the_report_repeats_the_run_bit_for_bit(run, bowl, folder
         assert (folder / "r1" / name).read_bytes() == (folder / "r2" / name).read_bytes()
 
 
+@pytest.mark.slow
 def test_quiet_prints_nothing(run):
     for words in (("--steps", 3), ("--steps", 3, "--out", "r")):
         assert run("solve", "rosenbrock", *SGD, *words, "--quiet")[1:] == ("", "")

@@ -25,6 +25,7 @@ def found(folder):
         return file["x"]
 
 
+@pytest.mark.slow
 def test_a_photograph_is_recovered_from_its_patterns(run, photo, folder):
     result = run("solve", "coded-diffraction", "--data", "photo.png", "--out", "report", "--json")
     assert result.code == 0
@@ -53,6 +54,7 @@ def test_measured_patterns_need_no_photograph(run, photo, folder):
     assert set(result.json["measure"]) == {"misfit of the magnitudes"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_complex", [False, True])
 def test_a_signal_from_magnitudes_by_a_matrix(is_complex, run, folder):
     """Squares given as magnitudes end as no success, and say so."""
@@ -100,6 +102,7 @@ def test_another_method_and_another_loss(run, photo):
     assert result.code == 0 and result.json["measure"]["relative error of the image"] < 1e-8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "message"),
     [
@@ -118,6 +121,7 @@ def test_bad_input(words, message, run, photo):
     assert re.search(message, result.err), result.err
 
 
+@pytest.mark.slow
 def test_the_photograph_of_scikit_learn_is_the_default():
     made = instance("coded-diffraction", patterns=1)
     assert made.problem.op.shape == (427, 640) and "china" in made.description

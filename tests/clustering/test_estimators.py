@@ -36,6 +36,7 @@ def without_compiling(monkeypatch):
     monkeypatch.setattr(estimators, "loop", SimpleNamespace(run=start))
 
 
+@pytest.mark.slow
 @parametrize_with_checks([PowerKMeans(3), LabelSpreading()])
 @pytest.mark.filterwarnings("ignore")
 def test_as_an_estimator(estimator, check, without_compiling):
@@ -84,6 +85,7 @@ def test_bad_input(model, message):
         TransductiveFewShot().fit(np.eye(3), [-1, -1, -1])
 
 
+@pytest.mark.slow
 def test_the_mark_of_a_missing_label_is_no_class_among_names():
     points = np.random.default_rng(0).normal(size=(20, 3))
     assert TransductiveFewShot().fit(points, ["a", "b"] + [-1] * 18).classes_.tolist() == ["a", "b"]

@@ -20,6 +20,7 @@ def entropy(labels):
     return mutual_info_score(labels, labels)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("a", "b"), [*DRAWN, *NEAR])
 def test_against_scikit_learn(a, b):
     assert adjusted_rand_index(a, b) == pytest.approx(adjusted_rand_score(a, b), abs=1e-12)
@@ -62,6 +63,7 @@ def test_rand_index_of_trivial_partitions(a, b, index):
     assert adjusted_rand_index(list(a), list(b)) == index == adjusted_rand_score(list(a), list(b))
 
 
+@pytest.mark.slow
 def test_rand_index_is_0_on_average_for_independent_partitions():
     a = np.repeat([0, 1, 2], 20)
     values = [adjusted_rand_index(a, RNG.permutation(a)) for _ in range(2000)]

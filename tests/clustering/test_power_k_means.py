@@ -67,6 +67,7 @@ def test_power_mean_and_weights(x64, s):
     np.testing.assert_allclose((w * v).sum(axis=1), slope, rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_power_mean_falls_with_s_from_the_mean_to_the_minimum(x64):
     y = distances(POINTS, START + 0.1)
     means = [np.exp(log_power_mean(jnp.log(y), s)) for s in (1.0, 0.5, -0.5, -1.0, -3.0, -20.0, -120.0, -1e6)]
@@ -96,6 +97,7 @@ SETTINGS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", SETTINGS)
 def test_step_by_step(x64, settings):
     steps = 70
@@ -119,6 +121,7 @@ def test_the_cases_above_end_in_different_ways():
     assert len(set(ends)) == 4 and None in ends
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", SETTINGS)
 def test_surrogate_never_rises(dtype, settings):
     points, start = POINTS.astype(dtype), START.astype(dtype)
@@ -130,6 +133,7 @@ def test_surrogate_never_rises(dtype, settings):
         assert history["surrogate"][-1] < 0.9 * history["surrogate"][0]
 
 
+@pytest.mark.slow
 def test_state_is_of_its_point(dtype):
     points, start = POINTS.astype(dtype), START.astype(dtype)
     solution = run(points, start, steps=30)
@@ -159,6 +163,7 @@ def test_centers_stay_in_the_convex_hull(dtype):
 # ---- limits ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_far_down_a_step_is_lloyds(x64):
     for steps in (1, 3):
         ours = run(POINTS, START, power_k_means(-1e6, s_min=-1e6), steps=steps)
@@ -172,6 +177,7 @@ def test_at_1_every_center_goes_to_the_mean(x64):
     assert end.history["surrogate"][0] == pytest.approx(distances(POINTS, START).mean(axis=1).sum())
 
 
+@pytest.mark.slow
 def test_fixed_at_minus_1_the_end_is_stationary_for_harmonic_means(x64):
     """k-harmonic means: Σᵢ w_ij (xᵢ − θ_j) = 0 with the weights of s = −1."""
     never_done = power_k_means(-1.0, s_min=-2.0, anneal_every=10**6)
@@ -183,6 +189,7 @@ def test_fixed_at_minus_1_the_end_is_stationary_for_harmonic_means(x64):
 # ---- numbers at the edge --------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("s", [-120.0, -1.0])
 def test_a_center_on_a_point(dtype, s):
     """At D = 0 the weight of the coincident center is k^{−1/s}, that of the others 0."""
@@ -198,6 +205,7 @@ def test_a_center_on_a_point(dtype, s):
     assert float(state.surrogate) == pytest.approx(expected, rel=float(tolerance))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scale", [1e-4, 1.0, 1e4])
 def test_float32_at_s_120(scale):
     """Powers of D overflow float32 at once; from centers on points the run is still that of float64."""
@@ -225,6 +233,7 @@ def test_a_center_far_from_all_points_comes_back(x32):
 # ---- bad input ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "message"),
     [

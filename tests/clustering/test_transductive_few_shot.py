@@ -24,6 +24,7 @@ def test_three_groups(prototypes):
         np.testing.assert_array_equal(found.labels[FEW >= 0], FEW[FEW >= 0])
 
 
+@pytest.mark.slow
 def test_without_links_it_is_k_means(x64):
     labels = np.full(60, -1)
     found = transductive_few_shot(POINTS, labels, 3, smoothness=0, directions=False, steps=300)
@@ -33,6 +34,7 @@ def test_without_links_it_is_k_means(x64):
     np.testing.assert_allclose(found.prototypes, expected.cluster_centers_, atol=1e-9)
 
 
+@pytest.mark.slow
 def test_the_energy_in_numpy(x64):
     found = transductive_few_shot(POINTS, FEW, neighbors=2, smoothness=0.5)
     x = POINTS - POINTS.mean(axis=0)
@@ -50,6 +52,7 @@ def test_the_energy_in_numpy(x64):
     np.testing.assert_allclose(s[free], (pull / pull.sum(axis=1, keepdims=True))[free], atol=1e-3)
 
 
+@pytest.mark.slow
 def test_many_tasks_at_once():
     tasks = np.stack([POINTS, POINTS[::-1], -POINTS])
     labels = np.stack([FEW, FEW[::-1], FEW])
@@ -58,6 +61,7 @@ def test_many_tasks_at_once():
         np.testing.assert_array_equal(found, transductive_few_shot(x, y).labels)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prototypes", ["shifts", "modes"])
 def test_points_with_copies(prototypes):
     """All nearest neighbours are at distance 0."""
@@ -66,6 +70,7 @@ def test_points_with_copies(prototypes):
     assert np.isfinite(found.energy)
 
 
+@pytest.mark.slow
 def test_any_unit():
     for unit in (1e-25, 1e18):
         found = transductive_few_shot(unit * POINTS, FEW, directions=False)
@@ -80,6 +85,7 @@ def test_accuracy_from_hidden_labels():
         few_shot_accuracy(POINTS, FEW)
 
 
+@pytest.mark.slow
 def test_corrected_means():
     """Unlabeled points that another camera has moved come back."""
     moved = POINTS + np.where(FEW < 0, 3.0, 0)[:, None] * [1, 0, 0]

@@ -100,6 +100,7 @@ def machines(tmp_path):
         process.wait(10)
 
 
+@pytest.mark.slow
 def test_three_rounds_are_the_simulation_and_the_run_outlives_a_node(machines, tmp_path, x32):
     app, (link, *ports) = shutil.copytree(EXAMPLE, tmp_path / "app"), free_ports(3)
     (app / "watches.py").write_text(APP.format(folder=str(tmp_path)))

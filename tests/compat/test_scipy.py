@@ -23,6 +23,7 @@ def saddle_gradient(x):
     return np.array([2 * x[0], -2 * x[1] + 4 * x[1] ** 3])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "derivatives",
     [{}, {"jac": rosen_der}, {"jac": rosen_der, "hess": rosen_hess}, {"jac": rosen_der, "hessp": rosen_hess_prod}],
@@ -40,6 +41,7 @@ def test_the_valley_ends_at_its_minimum(derivatives):
     assert result.nfev > 0 and (result.njev > 0) == ("jac" in derivatives) and (result.nhev > 0) == bool(second)
 
 
+@pytest.mark.slow
 def test_the_calls_are_those_that_the_functions_receive():
     count = {"fun": 0, "jac": 0}
 
@@ -76,6 +78,7 @@ def test_value_and_gradient_in_one_function_with_further_arguments():
     assert fs.certify([0.0, 0.0], both, True, args=3.0).rayleigh == pytest.approx(-6, abs=1e-6)
 
 
+@pytest.mark.slow
 def test_other_functions_compile_nothing():
     def shifted(c):
         return minimize(lambda x: rosen(x - c), np.zeros(3), jac=lambda x: rosen_der(x - c), method=fs.method)
@@ -86,6 +89,7 @@ def test_other_functions_compile_nothing():
     assert not found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("x0", [[0.0, 0.0], [1.0, 0.0]], ids=["at the saddle", "on the way to it"])
 @pytest.mark.parametrize("derivatives", [{}, {"jac": saddle_gradient}], ids=["fun", "jac"])
 def test_no_run_ends_at_a_saddle(x0, derivatives):
@@ -98,6 +102,7 @@ def test_no_run_ends_at_a_saddle(x0, derivatives):
 BOX = [(None, 0.5), (0, None)]  # the minimum within it is x = (1/2, 1/4), by hand
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bounds", [BOX, Bounds([-np.inf, 0], [0.5, np.inf]), Bounds(-1, 0.5)])
 def test_bounds_hold(bounds):
     result = minimize(rosen, np.zeros(2), jac=rosen_der, bounds=bounds, method=fs.method)

@@ -21,6 +21,7 @@ def _double():
         yield
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BROKEN)
 def test_a_broken_method_is_caught_by_the_check_meant_for_it(name):
     module = importlib.import_module(f"conformance.broken.{name}")
@@ -29,10 +30,12 @@ def test_a_broken_method_is_caught_by_the_check_meant_for_it(name):
     assert str(caught.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
 def test_plain_gradient_descent_conforms(check):
     check(on(saddle, near_the_saddle, *settings(Descent)))
 
 
+@pytest.mark.slow
 def test_plain_gradient_descent_resumes(tmp_path):
     a_resumed_run_is_the_unbroken_one(on(saddle, near_the_saddle, *settings(Descent)), tmp_path)

@@ -55,6 +55,7 @@ def test_every_transformation_of_the_catalog_has_a_case():
     assert offered <= {case.factory for case in OPTAX_CASES.values()}
 
 
+@pytest.mark.slow
 @CASES
 def test_in_a_chain(name):
     update, begin, move = ready(name)
@@ -65,6 +66,7 @@ def test_in_a_chain(name):
     assert moved(params) > 0
 
 
+@pytest.mark.slow
 @CASES
 def test_the_state_keeps_its_form(name):
     """Structure, shapes and dtypes, from `init` on; the updates have those of the gradient."""
@@ -82,6 +84,7 @@ def test_the_state_keeps_its_form(name):
         assert described[0] == described[1]
 
 
+@pytest.mark.slow
 @CASES
 def test_the_state_can_be_donated(name):
     """No array of it is there twice, or belongs to the transformation, which can begin again."""
@@ -90,6 +93,7 @@ def test_the_state_can_be_donated(name):
         jax.jit(lambda state: state, donate_argnums=0)(update.init(parameters()))
 
 
+@pytest.mark.slow
 @CASES
 def test_behind_a_mask(name):
     """What is masked passes as it is; the rest moves as if there were nothing else."""
@@ -108,6 +112,7 @@ def test_behind_a_mask(name):
     close(updates["w"], alone["w"])
 
 
+@pytest.mark.slow
 @CASES
 def test_beside_another_transformation(name):
     update = OPTAX_CASES[name].build()
@@ -121,6 +126,7 @@ def test_beside_another_transformation(name):
     close(updates["w"], alone["w"])
 
 
+@pytest.mark.slow
 @CASES
 def test_with_injected_numbers(name):
     """The same updates as with fixed numbers, and others where a number in the state is changed."""
@@ -140,6 +146,7 @@ def test_with_injected_numbers(name):
     assert zero is not case.starts, f"{first} = 0 must give no update"
 
 
+@pytest.mark.slow
 @CASES
 def test_with_accumulated_gradients(name):
     """Two equal batches accumulated are one step."""
@@ -153,6 +160,7 @@ def test_with_accumulated_gradients(name):
     close(second, move(gradient, begin(parameters()), parameters(), **extra)[0])
 
 
+@pytest.mark.slow
 @CASES
 def test_parameters_in_16_bits_have_a_state_in_32(name):
     update = OPTAX_CASES[name].build()
@@ -164,6 +172,7 @@ def test_parameters_in_16_bits_have_a_state_in_32(name):
     assert max(float(jnp.max(jnp.abs(u))) for u in jax.tree.leaves(seen[-1])) > 0
 
 
+@pytest.mark.slow
 @CASES
 def test_under_a_guard_a_gradient_of_nan_leaves_the_state(name):
     guarded = fl.descent.on_nonfinite(OPTAX_CASES[name].build(), "skip")
@@ -203,6 +212,7 @@ def test_a_missing_extra_argument_is_named(name):
             jax.jit(update.update).lower(gradient, state, parameters(), **rest)
 
 
+@pytest.mark.slow
 def test_spread_over_eight_devices():
     """All cases in one process, where XLA is told to have 8 devices."""
     environment = os.environ | {

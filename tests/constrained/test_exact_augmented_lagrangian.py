@@ -16,6 +16,7 @@ def curve(x):
     return (1 + x[0] ** 2) ** 2 + x[1] ** 2 - 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("inner", ["lu", "minres", "kaczmarz", "gaussian"])
 def test_each_inner_solver_finds_the_known_minimum(x64, inner):
     solver = exact_augmented_lagrangian(inner=inner)
@@ -40,6 +41,7 @@ def test_a_falling_relaxation_makes_inexact_steps_superlinear(x64, falls):
     assert (errors[2] / errors[1] < 0.01 * errors[1] / errors[0]) == falls
 
 
+@pytest.mark.slow
 def test_a_quadratic_with_linear_equations_takes_one_step(x64):
     hessian, matrix = np.diag([1.0, 2.0, 3.0, 4.0]), np.array([[1.0, 1, 1, 1], [1, -1, 2, 0]])
     found = fl.minimize(
@@ -94,6 +96,7 @@ def test_the_iterates_are_those_of_the_algorithm(x64):
         np.testing.assert_allclose(found.x, expected, rtol=1e-9, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "unit"), [(1e-6, 1), (1e6, 1), (1, 1e-6), (1, 1e6)])
 def test_units_of_objective_and_equations_do_not_matter(x64, size, unit):
     """The minimum of x₀² + 2x₁² + x₀⁴ with x₀ + x₁ = 1, where x₁ = (x₀ + 2x₀³) / 2."""
@@ -104,12 +107,14 @@ def test_units_of_objective_and_equations_do_not_matter(x64, size, unit):
     np.testing.assert_allclose(found.x, [first, 1 - first], atol=1e-4)
 
 
+@pytest.mark.slow
 def test_equations_that_contradict_each_other_are_named(x64):
     problem = Constrained(lambda x: jnp.sum(x**2), lambda x: [x[0] + x[1] - 1, x[0] - x[2], 2 * x[0] + 2 * x[1] - 3])
     found = fl.minimize(problem, np.ones(3), exact_augmented_lagrangian())
     assert "singular: the constraints 0 and 2 contradict each other" in str(found.status)
 
 
+@pytest.mark.slow
 def test_what_it_cannot_take_is_refused():
     with pytest.raises(fl.InputError, match="without the oracle 'constraint'"):
         fl.minimize(lambda x: x @ x, np.ones(2), exact_augmented_lagrangian())

@@ -30,6 +30,7 @@ def test_the_first_call_recovers_the_signal_in_any_units(scale):
     assert "relative misfit" in str(found)
 
 
+@pytest.mark.slow
 def test_two_pieces_are_found_where_two_are_allowed():
     x = np.zeros(64)
     x[[9, 10, 11, 52, 53, 54]] = [1.0, -0.7, 0.9, -1.1, 0.8, 0.6]
@@ -52,6 +53,7 @@ def test_full_batches_follow_the_loop_written_out(edges):
     np.testing.assert_allclose(found.x, best, rtol=1e-9, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_data_that_no_such_signal_explains_are_a_poor_fit():
     found = graph_sto_iht(A, RNG.standard_normal(40), GRID, 6, passes=5)
     assert found.status.name == "poor fit"
@@ -97,6 +99,7 @@ POSITIVE = np.random.default_rng(3).uniform(9, 11, (30, 12))
 THREE = np.r_[0, 0, 0, 0, 3.0, 1, 2, 0, 0, 0, 0, 0]
 
 
+@pytest.mark.slow
 def test_columns_with_a_large_mean_are_centered():
     found = graph_sto_iht(POSITIVE, POSITIVE @ THREE, PATH, 3)
     assert found.success and found.quality.beats_baseline

@@ -106,6 +106,7 @@ def test_the_gap_bounds_the_exact_minimum_of_a_composite_model(x64):
     assert float(found.value) - exact <= float(found.measures["gap"]) + 1e-9
 
 
+@pytest.mark.slow
 def test_a_factorization_of_a_matrix_in_the_balls(x64):
     left, right = DRAW.normal(size=(8, 2)), DRAW.normal(size=(2, 7))
     sets = {"left": Ball(3 * np.linalg.norm(left)), "right": Ball(3 * np.linalg.norm(right))}
@@ -139,12 +140,14 @@ def test_a_model_that_is_exact_in_one_factor(x64):
     assert least <= run.value <= 1.05 * least
 
 
+@pytest.mark.slow
 def test_the_l1_ball():
     ball = L1Ball(1.0)
     np.testing.assert_allclose(ball.project(jnp.array([2.0, 1.5, 0.1])), [0.75, 0.25, 0], atol=1e-6)
     np.testing.assert_array_equal(ball.lmo(jnp.array([1.0, -3.0, 3.0])), [0, 1, 0])
 
 
+@pytest.mark.slow
 def test_armijo_skips_what_is_not_finite_and_may_fail():
     found = armijo(lambda t: jnp.where(t > 0.3, jnp.nan, 1 - t), jnp.float32(1), 1.0)
     assert (float(found.step), float(found.value), int(found.asked)) == (0.25, 0.75, 3)
@@ -166,6 +169,7 @@ class Outside(ModelFunction):
         return Found(self.value(x), x + self.target, jnp.asarray(self.decrease), jnp.asarray(1.0))
 
 
+@pytest.mark.slow
 def test_what_it_cannot_take_is_refused():
     start = np.zeros(3, np.float32)
     refused = [

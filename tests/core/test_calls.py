@@ -4,6 +4,7 @@ import dataclasses
 
 import jax
 import numpy as np
+import pytest
 
 import fallline as fl
 
@@ -32,6 +33,7 @@ def test_sums_on_the_host_are_exact():
     assert (most + most).as_dict() == {"gradient": 2**32 - 2}
 
 
+@pytest.mark.slow
 def test_a_run_its_records_and_its_checkpoint_count_beyond_32_bits(x32, tmp_path):
     options = {"stop": None, "record": ("value", "calls.value"), "checkpoint": tmp_path}
     fl.minimize(bowl, X0, Costly(), steps=7, **options)
@@ -41,11 +43,13 @@ def test_a_run_its_records_and_its_checkpoint_count_beyond_32_bits(x32, tmp_path
     np.testing.assert_allclose(found.history["calls.value"], BILLION * np.arange(21.0), rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_a_budget_beyond_32_bits_ends_the_run(x32):
     found = fl.minimize(bowl, X0, Costly(), stop=fl.call_budget(4.2 * BILLION))  # a value costs a half
     assert found.status.ending is fl.Ending.BUDGET and found.steps == 9
 
 
+@pytest.mark.slow
 def test_a_sweep_is_exact_and_a_traced_run_saturates(x32):
     assert fl.sweep(bowl, X0, [Costly()] * 2, steps=20, stop=None).calls.value.tolist() == [20 * BILLION] * 2
     assert jax.jit(lambda x: fl.minimize(bowl, x, Costly(), steps=20, stop=None).calls.value)(X0) == 2**31 - 1

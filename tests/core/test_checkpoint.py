@@ -128,6 +128,7 @@ def bits(solution):
     return [(str(a.dtype), np.asarray(a).tobytes()) for a in leaves]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
 def test_a_run_in_two_parts_is_the_unbroken_run(name, tmp_path, x32):
     problem, x0, solver, options = RUNS[name]
@@ -148,6 +149,7 @@ def test_fewer_steps_than_were_taken_are_refused(tmp_path, x32):
         fl.minimize(problem, x0, solver, steps=19, stop=None, checkpoint=tmp_path)
 
 
+@pytest.mark.slow
 def test_an_interrupted_run_goes_on(tmp_path, x32, monkeypatch):
     monkeypatch.setattr(pacing, "CHUNK_SECONDS", 0.0)
     problem, x0, solver, _ = RUNS["adam"]
@@ -159,6 +161,7 @@ def test_an_interrupted_run_goes_on(tmp_path, x32, monkeypatch):
     assert bits(resumed) == bits(fl.minimize(problem, x0, solver, steps=50, stop=None))
 
 
+@pytest.mark.slow
 def test_a_diverging_run_diverges_again_at_the_same_step(tmp_path, x32, monkeypatch):
     monkeypatch.setattr(pacing, "CHUNK_SECONDS", 0.0)
     wild = fl.optimizer(optax.sgd, learning_rate=2.5e-3)
@@ -184,6 +187,7 @@ def test_a_point_lost_at_the_step_limit_is_not_kept(tmp_path, x32):
         assert (run.status.ending, int(run.steps), float(run.x)) == (fl.Ending.DIVERGED, 4, 3.0)
 
 
+@pytest.mark.slow
 def test_two_checkpoints_are_kept_and_the_older_works_where_the_newer_is_damaged(tmp_path, x32, monkeypatch):
     monkeypatch.setattr(pacing, "CHUNK_SECONDS", 0.0)
     problem, x0, solver, _ = RUNS["adam"]
@@ -201,6 +205,7 @@ def test_two_checkpoints_are_kept_and_the_older_works_where_the_newer_is_damaged
     assert bits(run(50)) == bits(fl.minimize(problem, x0, solver, steps=50, stop=None))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "words"),
     [
@@ -321,6 +326,7 @@ np.savez(out, x=solution.x, steps=solution.steps, **solution.history)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["adam", "perturbed"])
 def test_kill_9_at_random_moments_ends_in_the_arrays_of_the_unbroken_run(method, tmp_path):
     """Ten kills for each of two methods."""

@@ -32,6 +32,7 @@ def losses(x, rows):
 # --- an end as one integer -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", [e for e in Ending if e is not Ending.RUNNING])
 @pytest.mark.parametrize("test", [OWN_TEST, 0, 1, 5])
 def test_an_end_is_read_as_it_was_written(ending, test):
@@ -94,6 +95,7 @@ SAME = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SAME)
 def test_numbers_compile_nothing(name, compilations):
     minimize()
@@ -134,6 +136,7 @@ PAIRS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PAIRS)
 def test_a_second_run_compiles_nothing(name, compilations):
     first, second = PAIRS[name]
@@ -143,6 +146,7 @@ def test_a_second_run_compiles_nothing(name, compilations):
     assert compilations() == 0
 
 
+@pytest.mark.slow
 def test_what_is_another_program_is_compiled(compilations):
     """The counter counts."""
     minimize()
@@ -169,6 +173,7 @@ class LooseState(fl.State):
     rate: Any
 
 
+@pytest.mark.slow
 def test_the_second_chunk_is_the_first_one(compilations, monkeypatch):
     """Chunks of one step; `init` and `step` leave types of Python's numbers in the state."""
     monkeypatch.setattr(pacing, "CHUNK_SECONDS", 0.0)
@@ -178,6 +183,7 @@ def test_the_second_chunk_is_the_first_one(compilations, monkeypatch):
         assert chunk.compiled_advance._cache_size() == size + 1
 
 
+@pytest.mark.slow
 def test_a_function_is_traced_once():
     traces = []
 
@@ -256,6 +262,7 @@ RUNS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
 def test_no_copy_of_the_parameters(name):
     problem, solver, options, arrays = RUNS[name]
@@ -267,6 +274,7 @@ def test_no_copy_of_the_parameters(name):
     assert memory.output_size_in_bytes - memory.alias_size_in_bytes < 1000
 
 
+@pytest.mark.slow
 def test_a_copy_would_be_seen():
     text = compiled(real, X0, Rotating(), args=(C,), every=10).as_text()
     assert len(while_copies(text, N)) >= 1

@@ -29,6 +29,7 @@ CALLS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["rule", *(pytest.param(n, marks=pytest.mark.slow) for n in CALLS if n != "rule")])
 def test_the_switches_are_silent_for_a_finite_objective(name):
     with jax.debug_nans(True), jax.debug_infs(True):
@@ -46,6 +47,7 @@ def closed():
     return stream
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("progress", ["auto", True])
 @pytest.mark.parametrize("stream", [None, closed()])
 def test_a_program_without_a_console_can_minimize(stream, progress, monkeypatch):

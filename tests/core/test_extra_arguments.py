@@ -134,6 +134,7 @@ def test_a_missing_argument_is_refused_while_a_user_s_step_is_traced():
 # ---- what `optimizer` supplies ------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_products_are_at_the_point_with_the_vector_that_comes_along_and_are_counted(x64):
     seen = fl.minimize(quadratic, X, fl.optimizer(curvature, learning_rate=0.01), steps=5, stop=None, key=0)
     np.testing.assert_allclose(seen.state.inner.hvp, A @ seen.state.inner.vector, rtol=1e-12)
@@ -141,6 +142,7 @@ def test_products_are_at_the_point_with_the_vector_that_comes_along_and_are_coun
     assert seen.calls.as_dict() == {"gradient": 6, "hvp": 5}
 
 
+@pytest.mark.slow
 def test_products_of_a_minibatch_are_on_its_rows(x64):
     """With one row a the Hessian is 3 (a·x)² a aᵀ: the product is along the gradient's own row."""
     problem = fl.FiniteSum(quartic, ROWS, batch_size=1)
@@ -184,12 +186,14 @@ def test_per_example_gradients_are_those_of_the_rows(x64, batch_size):
         assert int(seen.calls.minibatch) == 2
 
 
+@pytest.mark.slow
 def test_keys_differ_from_step_to_step(x64):
     ends = [fl.minimize(quadratic, X, fl.optimizer(keys_kept), steps=n, stop=None, key=0) for n in (1, 2, 2)]
     data = [np.asarray(jax.random.key_data(end.state.inner)) for end in ends]
     assert np.any(data[0] != data[1]) and np.all(data[1] == data[2])
 
 
+@pytest.mark.slow
 def test_a_chain_that_the_user_made_is_supplied_too(x64):
     ready = fl.optimizer(optax.chain(curvature(0.01), optax.scale(0.5)))
     seen = fl.minimize(quadratic, X, ready, steps=2, stop=None, key=0)

@@ -19,6 +19,7 @@ def expected(values, most):
     return sorted({*range(0, len(values), spacing), int(lowest), len(values) - 1})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("most", [2, 5, 16])
 @pytest.mark.parametrize("count", [1, 2, 16, 17, 33, 250])
 def test_what_stays_depends_on_the_records_alone(count, most):
@@ -43,6 +44,7 @@ def climb(x):
     return -x + jax.lax.stop_gradient(2 * x - 1e6 * (x == 150_001))
 
 
+@pytest.mark.slow
 def test_a_long_run_keeps_few_records_and_goes_on_with_the_same(tmp_path, x32):
     steps, sgd = 2 * MOST_RECORDS + 77, fl.optimizer(optax.sgd, learning_rate=1.0)
     whole = fl.minimize(climb, np.float32(0), sgd, steps=steps, stop=None)
@@ -55,6 +57,7 @@ def test_a_long_run_keeps_few_records_and_goes_on_with_the_same(tmp_path, x32):
         assert len(run.history["gradient_norm"]) == len(step) and run.steps == steps
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("entries", "best"), [(40, True), (1, False)])
 def test_a_long_sweep_keeps_few_records(entries, best, monkeypatch, x32):
     """The lowest value of each lane is kept too where there is room for as many records as lanes."""

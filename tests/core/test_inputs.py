@@ -49,6 +49,7 @@ def test_64_bit_numbers_are_cast_and_one_warning_says_so(x32):
     np.testing.assert_array_equal(x["a"], np.float32([1, 2]))
 
 
+@pytest.mark.slow
 def test_data_are_floats_of_the_run(dtype):
     whole, nested = np.arange(6).reshape(2, 3), [[0, 1, 2], [3, 4, 5.0]]
     for value in (whole, nested, whole.astype(dtype), jnp.asarray(whole)):
@@ -59,6 +60,7 @@ def test_data_are_floats_of_the_run(dtype):
     assert inputs.as_floats("data", missing, "a vector", finite=False) is missing
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "bad",
     ["text", None, [[1.0], [1.0, 2.0]], [], 3.0, {1.0}, [True, False], [1j], [np.nan], [np.inf], {"a": 1}],
@@ -81,6 +83,7 @@ class Model(eqx.Module):
         return v * self.steps
 
 
+@pytest.mark.slow
 def test_an_equinox_model_keeps_all_but_its_floating_arrays(x32):
     linear = eqx.nn.Linear(2, 3, key=jax.random.key(0))
     model = Model([linear, jnp.tanh], jnp.int32(7), "net")
@@ -101,6 +104,7 @@ class Net(nnx.Module):
         self.activation = jnp.tanh
 
 
+@pytest.mark.slow
 def test_an_nnx_model_is_optimized_in_its_parameters(x32):
     net = Net(nnx.Rngs(0))
     with pytest.raises(InputError, match=r"x0: got a Net whose BatchNorm is in training mode; .* call model.eval\(\)"):
@@ -171,6 +175,7 @@ def test_small_integers_stay_indices_and_huge_ones_become_floats(x32):
     np.testing.assert_allclose([found["huge"], *found["several"]], [1e30, 1, 1e30], rtol=1e-7)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("container", ["list", "series"])
 def test_a_fit_over_large_integers_has_the_right_slope(x32, container):
     y = 20 + 0.5 * np.arange(30) + 0.1 * np.random.default_rng(0).normal(size=30)
@@ -178,6 +183,7 @@ def test_a_fit_over_large_integers_has_the_right_slope(x32, container):
     assert float(fit.x[1]) == pytest.approx(np.polyfit(MILLISECONDS - MILLISECONDS[0], y, 1)[0], rel=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("container", CONTAINERS)
 def test_large_integers_among_the_arguments(x32, container):
     given = CONTAINERS[container](3_000_000_000 + 1_000_000 * np.arange(-2, 3))
@@ -185,6 +191,7 @@ def test_large_integers_among_the_arguments(x32, container):
     assert float(found.x[0]) == pytest.approx(3e9, rel=1e-6)
 
 
+@pytest.mark.slow
 def test_a_frame_among_the_arguments_may_be_read_by_name(x32):
     frame = pd.DataFrame({"y": np.float32([1, 2, 6]), "label": list("abc")})
     found = fl.minimize(lambda x, frame: jnp.sum((x - frame["y"].to_numpy()) ** 2), np.float32([0]), args=(frame,))

@@ -103,6 +103,7 @@ class Walked(fl.State):
 # --- the loop ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("solver", [sgd(), Bare(ETA), Measuring(ETA, 0.0)], ids=["optimizer", "bare", "measuring"])
 def test_gradient_descent_is_the_numpy_loop(solver, dtype):
     a, x0 = A.astype(dtype), START.astype(dtype)
@@ -119,6 +120,7 @@ def test_gradient_descent_is_the_numpy_loop(solver, dtype):
     assert solution.x.dtype == solution.value.dtype == solution.history["value"].dtype == dtype
 
 
+@pytest.mark.slow
 def test_the_start_is_left_alone():
     """What is donated is a copy: neither the caller's point nor the problem's data."""
     x0, a = jnp.asarray(START), jnp.asarray(A)
@@ -139,6 +141,7 @@ class Given(fl.Problem):
         return self.value(x), self.g
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("solver", [sgd(), Bare(ETA)], ids=["optimizer", "bare"])
 def test_zero_steps(solver):
     solution = fl.minimize(wells, START, solver, args=(A,), steps=0)
@@ -149,6 +152,7 @@ def test_zero_steps(solver):
     assert len(solution.history["value"]) == 1
 
 
+@pytest.mark.slow
 def test_converged_at_the_start():
     solution = fl.minimize(wells, np.zeros(3, np.float32), sgd(), args=(A,))
     assert str(solution.status) == "converged by gradient_norm(1e-06) at step 0"
@@ -156,6 +160,7 @@ def test_converged_at_the_start():
     assert solution.gradient_norm == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("solver", [sgd(1.0), Bare(1.0)], ids=["optimizer", "bare"])
 @pytest.mark.parametrize("edge", [-0.5, np.inf], ids=["NaN value", "NaN gradient"])
 def test_nothing_finite_at_the_start(solver, edge):
@@ -170,6 +175,7 @@ def test_nothing_finite_at_the_start(solver, edge):
 # --- divergence ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("every", [1, 7])
 @pytest.mark.parametrize("solver", [sgd(1.0), Bare(1.0)], ids=["optimizer", "bare"])
 @pytest.mark.parametrize("lost", [1, 20, 1500])
@@ -187,6 +193,7 @@ def test_divergence_gives_back_the_point_before(solver, every, lost):
     assert solution.state.x is solution.x
 
 
+@pytest.mark.slow
 def test_divergence_of_a_quadratic_by_numpy():
     """x ← −2x is exact; the squared norm overflows float32 before the value does."""
     x, points = np.array([1.0, 0.5], np.float32), []
@@ -200,6 +207,7 @@ def test_divergence_of_a_quadratic_by_numpy():
     np.testing.assert_array_equal(solution.value, 0.5 * (points[-1] ** 2).sum())
 
 
+@pytest.mark.slow
 def test_a_point_lost_between_two_looks_is_no_answer():
     """The limit comes before the next record: what nobody has looked at is looked at in the end."""
     run = lambda x0: fl.minimize(  # noqa: E731
@@ -215,6 +223,7 @@ def test_a_point_lost_between_two_looks_is_no_answer():
     assert inside.value == -200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("every", [None, 1, 1000], ids=["pass", "each", "never"])
 def test_divergence_of_minibatches(every):
     problem = fl.FiniteSum(cliffs, np.full(12, 40.5, np.float32), batch_size=2)
@@ -228,6 +237,7 @@ def test_divergence_of_minibatches(every):
 NOISY = fl.optimizer(optax.noisy_sgd, learning_rate=1.0, eta=1e-8, key=1)  # it has a key in its state
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("solver", [sgd(1.0), NOISY], ids=["sgd", "noisy sgd"])
 def test_minibatches_that_miss_the_example_that_is_lost(solver):
     """Few minibatches see it; the full objective, looked at every 25 steps, is lost at 11."""
@@ -239,6 +249,7 @@ def test_minibatches_that_miss_the_example_that_is_lost(solver):
     np.testing.assert_allclose([solution.x[0], solution.value], [10, -10], atol=0 if solver is not NOISY else 1e-2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("every", [1, 7])
 def test_divergence_inside_jit(every):
     @jax.jit
@@ -255,6 +266,7 @@ def test_divergence_inside_jit(every):
     assert solution.calls.as_dict() == {"gradient": 32}
 
 
+@pytest.mark.slow
 def test_stalled():
     """Half a unit in the last place of 1 is lost in the sum: the point cannot move."""
     rate = 2.0**-26
@@ -276,6 +288,7 @@ RESTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RESTS)
 def test_a_method_that_rests_is_not_stalled(name):
     """The first step is the 131st, of x − x/4 each."""
@@ -303,6 +316,7 @@ def test_a_method_that_counts_is_stalled_where_its_steps_are_lost():
 # --- records -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("solver", [sgd(), Bare(ETA)], ids=["optimizer", "bare"])
 @pytest.mark.parametrize("every", [1, 3])
 def test_records_beyond_one_chunk(solver, every):
@@ -316,6 +330,7 @@ def test_records_beyond_one_chunk(solver, every):
     np.testing.assert_allclose(solution.history["gradient_norm"], norms[looked], rtol=1e-4, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("every", [1, 3])
 def test_more_records_than_a_chunk_holds(every):
     """Every record is known exactly: f(x) = −x at x = t."""
@@ -325,12 +340,14 @@ def test_more_records_than_a_chunk_holds(every):
     np.testing.assert_array_equal(solution.history["value"], -looked)
 
 
+@pytest.mark.slow
 def test_every_longer_than_the_run():
     solution = fl.minimize(wells, START, Bare(ETA), args=(A,), steps=5, every=100, stop=None)
     assert solution.history["step"].tolist() == [0]
     np.testing.assert_allclose(solution.x, descend(START, A, 5)[0][-1], rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_scalars_of_the_state():
     record = ("distance", "value")
     solution = fl.minimize(wells, START, Measuring(ETA, 1.6), args=(A,), record=record, steps=50)
@@ -343,12 +360,14 @@ def test_scalars_of_the_state():
     assert set(solution.history) == {*record, "step"}
 
 
+@pytest.mark.slow
 def test_nothing_recorded():
     solution = fl.minimize(wells, START, sgd(), args=(A,), record=(), steps=4)
     assert list(solution.history) == ["step"]
     assert solution.history["step"].tolist() == [0, 1, 2, 3, 4]
 
 
+@pytest.mark.slow
 def test_records_inside_jit_end_in_nan():
     run = lambda x0: fl.minimize(wells, x0, sgd(), args=(A,), steps=400, every=3)  # noqa: E731
     inside, outside = jax.jit(run)(START), run(START)
@@ -363,6 +382,7 @@ def test_records_inside_jit_end_in_nan():
 # --- keys ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_step_t_uses_the_key_folded_with_t():
     key = jax.random.key(3)
     solution = fl.minimize(lambda x: jnp.sum(x**2), np.zeros(4, np.float32), Walk(), key=key, steps=9, stop=None)
@@ -371,12 +391,14 @@ def test_step_t_uses_the_key_folded_with_t():
     assert solution.state.first == jax.random.uniform(jax.random.fold_in(key, 0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [7, np.int64(7), jax.random.key(7), jax.random.PRNGKey(7)], ids=type)
 def test_forms_of_a_key(key):
     run = lambda key: fl.minimize(lambda x: x**2, np.float32(0), Walk(), key=key, steps=3, stop=None).x  # noqa: E731
     assert run(key) == run(jax.random.key(7)) != run(8)
 
 
+@pytest.mark.slow
 def test_minibatches_are_drawn_by_the_key_of_the_step():
     data = np.arange(20, dtype=np.float32)
     problem = fl.FiniteSum(lambda x, rows: 0.5 * (x - rows) ** 2, data, batch_size=5)
@@ -450,6 +472,7 @@ def _counts(problem, solver, options):
     return solution.calls.as_dict(), dict(problem.real)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
 def test_calls_are_counted_as_they_are_made(name):
     solver, options = RUNS[name]
@@ -458,6 +481,7 @@ def test_calls_are_counted_as_they_are_made(name):
     assert said["gradient"] >= 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("every", "expected"), [(1, {"gradient": 12, "minibatch": 10}), (4, {"gradient": 4, "minibatch": 10})]
 )
@@ -467,6 +491,7 @@ def test_calls_of_minibatches(every, expected):
     assert said == real == expected
 
 
+@pytest.mark.slow
 def test_calls_with_aux():
     real = []
 
@@ -491,6 +516,7 @@ SOLVERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SOLVERS)
 def test_inside_jit_is_outside(name):
     solver, key = SOLVERS[name]
@@ -507,6 +533,7 @@ def test_inside_jit_is_outside(name):
     assert inside.seconds is None and inside.compile_seconds is None
 
 
+@pytest.mark.slow
 def test_minibatches_inside_jit():
     problem = fl.FiniteSum(lambda x, rows: 0.5 * (x - rows) ** 2, np.arange(20, dtype=np.float32), batch_size=5)
     run = lambda x0: fl.minimize(problem, x0, sgd(0.5), key=1, steps=10)  # noqa: E731
@@ -516,11 +543,13 @@ def test_minibatches_inside_jit():
     assert inside.calls.as_dict() == outside.calls.as_dict()
 
 
+@pytest.mark.slow
 def test_inside_jit_without_a_traced_argument():
     solution = jax.jit(lambda: fl.minimize(wells, START, sgd(), args=(A,), steps=20, stop=None))()
     np.testing.assert_allclose(solution.x, descend(START, A, 20)[0][-1], rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_each_lane_stops_by_its_own_rule():
     """f = ½ x²: x halves in each step. The lanes: converged at 4 and at 20, own test, step limit, diverged."""
     tolerances = jnp.array([2.0**-4, 2.0**-20, 0.0, 0.0], jnp.float32)
@@ -560,6 +589,7 @@ def test_each_lane_stops_by_its_own_rule():
         batch.raise_for_status()
 
 
+@pytest.mark.slow
 def test_lanes_with_keys():
     run = lambda key: fl.minimize(lambda x: x**2, np.float32(0), Walk(), key=key, steps=5, stop=None).x  # noqa: E731
     keys = jax.random.split(jax.random.key(0), 3)
@@ -591,6 +621,7 @@ def test_a_traced_length_is_refused(name):
 # --- points, dtypes, forms -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_pytree():
     """½ |u − 1|² + ½ |v + 2|²: both distances shrink by 0.9 in each step."""
     x0 = {"u": np.zeros((2, 3), np.float32), "v": (np.ones(1, np.float32), 0.5)}
@@ -603,6 +634,7 @@ def test_a_pytree():
     np.testing.assert_allclose(solution.x["v"][1], -2 + 2.5 * shrink, rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_complex_variables():
     """Σ |z − c|² has the steepest ascent 2(z − c): the distance shrinks by 1 − 2η in each step."""
     c = np.array([1 + 2j, -3j, 0.5], np.complex64)
@@ -616,6 +648,7 @@ def test_complex_variables():
     np.testing.assert_allclose(solution.history["gradient_norm"], norms, rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_an_equinox_model():
     """One linear layer on orthonormal inputs: each step takes the residual to 1 − 2η/n of itself."""
 
@@ -642,6 +675,7 @@ def test_an_equinox_model():
     assert solution.x.calls.dtype == jnp.int32 and solution.x.calls == 5
 
 
+@pytest.mark.slow
 def test_a_flax_model():
     from flax import nnx
 
@@ -659,6 +693,7 @@ def test_a_flax_model():
     np.testing.assert_array_equal(model.kernel[...], before)
 
 
+@pytest.mark.slow
 def test_bfloat16():
     """½ x² with powers of two: halving is exact in 8 bits, and the step size is not narrowed."""
     x0 = jnp.array([1.0, -3.0], jnp.bfloat16)
@@ -670,6 +705,7 @@ def test_bfloat16():
         np.testing.assert_array_equal(solution.history["value"], 5 * 4.0 ** -np.arange(11))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("solver", [Bare(ETA), fl.optimizer(optax.adam, learning_rate=0.1)], ids=["bare", "adam"])
 def test_float32_stays_in_64_bit_mode(solver, x64):
     solution = fl.minimize(wells, START, solver, args=(A,), steps=3)
@@ -677,6 +713,7 @@ def test_float32_stays_in_64_bit_mode(solver, x64):
     assert all(leaf.dtype != np.float64 for leaf in jax.tree.leaves(solution.state))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("solver", [sgd(0.5), Bare(0.5)], ids=["optimizer", "bare"])
 def test_aux_is_of_the_final_point(solver):
     fn = lambda x, c: (0.5 * jnp.sum((x - c) ** 2), {"twice": 2 * x})  # noqa: E731
@@ -694,6 +731,7 @@ def test_raise_for_status():
         fl.minimize(cliff, np.zeros(2, np.float32), sgd(1.0), args=(np.float32(4.5),)).raise_for_status()
 
 
+@pytest.mark.slow
 def test_what_a_solution_says():
     solution = fl.minimize(lambda x: 0.5 * x**2, np.float32(1), sgd(0.5), steps=2)
     first, point, calls, time, outcome = str(solution).splitlines()

@@ -102,6 +102,7 @@ RUNS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
 def test_the_length_of_chunks_changes_no_bit(name, monkeypatch):
     problem, x0, solver, options = RUNS[name]
@@ -132,6 +133,7 @@ def lengths(monkeypatch):
     return ends
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("every", "most"), [(1, 1024), (3, 3072)])
 def test_chunks_fit_their_records(every, most, lengths, monkeypatch):
     monkeypatch.setattr(pacing, "CHUNK_SECONDS", 1e9)
@@ -141,6 +143,7 @@ def test_chunks_fit_their_records(every, most, lengths, monkeypatch):
     np.testing.assert_array_equal(solution.history["value"], -np.arange(0, 7001, every))
 
 
+@pytest.mark.slow
 def test_chunks_take_their_time(clock):
     """0.35 s are 350 steps of a millisecond. At first nothing is known of a step; the next run knows it."""
     pacing.pace_of.cache_clear()
@@ -154,6 +157,7 @@ def test_chunks_take_their_time(clock):
     assert sum(clock.lengths) == 5000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("every", [1, 7])
 @pytest.mark.parametrize("snapshots", [-1.0, 1e9], ids=["many", "one"])
 @pytest.mark.parametrize("name", ["sgd", "noisy sgd", "minibatches", "noisy minibatches"])
@@ -184,6 +188,7 @@ def test_divergence_in_a_run_of_many_chunks(name, snapshots, every, lengths, mon
         np.testing.assert_array_equal(solution.x[0], 200)
 
 
+@pytest.mark.slow
 def test_a_time_limit_does_not_end_the_way_back(clock, monkeypatch):
     """The limit passes after the divergence, while the last steps are taken again."""
     back = loop._Run._before_loss
@@ -208,6 +213,7 @@ def each_step(monkeypatch):
 # --- clock, callback, Ctrl-C -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_time_limit(clock):
     """The clock is read before each chunk: the limit is passed by one chunk at most."""
     stop = fl.time_limit(7.0)
@@ -218,6 +224,7 @@ def test_time_limit(clock):
     assert solution.x.tolist() == [solution.steps, solution.steps]
 
 
+@pytest.mark.slow
 def test_time_limit_by_the_real_clock():
     began = time.perf_counter()
     solution = fl.minimize(forever, WIDE, sgd(1.0), steps=LONG, every=10**6, stop=fl.time_limit(0.4))
@@ -227,6 +234,7 @@ def test_time_limit_by_the_real_clock():
     np.testing.assert_array_equal(solution.x, np.full_like(WIDE, solution.steps))
 
 
+@pytest.mark.slow
 def test_a_callback_sees_the_run_and_ends_it(each_step):
     seen, points = [], []
 
@@ -250,6 +258,7 @@ def test_a_callback_sees_the_run_and_ends_it(each_step):
     assert len(solution.history["value"]) == seen[-1].step + 1
 
 
+@pytest.mark.slow
 def test_a_callback_is_called_about_twice_a_second(clock):
     """Although the records end a chunk after 1024 steps, here a hundredth of a second."""
     clock.pace, seen = 1e-5, []
@@ -261,6 +270,7 @@ def test_a_callback_is_called_about_twice_a_second(clock):
     assert 0.35 <= between.min() <= between.max() < 0.37
 
 
+@pytest.mark.slow
 def test_a_callback_sees_the_form_of_the_start(each_step):
     forms = []
     x0 = {"a": np.float32(1), "b": np.zeros(2, np.float32)}
@@ -269,6 +279,7 @@ def test_a_callback_sees_the_form_of_the_start(each_step):
     assert all(isinstance(leaf, np.ndarray) for leaf in jax.tree.leaves(forms))
 
 
+@pytest.mark.slow
 def test_an_error_in_a_callback_comes_out(each_step):
     before = signal.getsignal(signal.SIGINT)
     with pytest.raises(ZeroDivisionError):
@@ -284,6 +295,7 @@ def press(times):
     return callback
 
 
+@pytest.mark.slow
 def test_the_first_interrupt_gives_back_the_point_and_the_second_raises(each_step):
     before = signal.getsignal(signal.SIGINT)
     run = lambda times: fl.minimize(forever, np.zeros(1, np.float32), sgd(1.0), steps=10**6, callback=press(times))  # noqa: E731
@@ -306,6 +318,7 @@ def test_a_handler_that_is_not_pythons_is_left_alone():
         signal.signal(signal.SIGINT, before)
 
 
+@pytest.mark.slow
 def test_that_ctrl_c_is_ignored_is_said_once_and_in_the_main_thread_only():
     """As it is for what a script starts in the background; a server's worker threads never have Ctrl-C."""
     run, found = lambda: fl.minimize(wells, START, sgd(), steps=5), []
@@ -324,6 +337,7 @@ def test_that_ctrl_c_is_ignored_is_said_once_and_in_the_main_thread_only():
     assert [warning.filename for warning in said] == [__file__]
 
 
+@pytest.mark.slow
 def test_in_another_thread():
     """Python allows signal handlers in the main thread only."""
     found = []
@@ -351,6 +365,7 @@ print(solution.status.name, bool((solution.x == solution.steps).all()), flush=Tr
 """
 
 
+@pytest.mark.slow
 def test_a_real_ctrl_c_gives_back_a_solution():
     environment = {**os.environ, "JAX_PLATFORMS": "cpu"}
     process = subprocess.Popen([sys.executable, "-c", SCRIPT], stdout=subprocess.PIPE, text=True, env=environment)

@@ -54,6 +54,7 @@ def entry(**fields):
     return lambda header: {**header, "arrays": [{**header["arrays"][0], **fields}, *header["arrays"][1:]]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "change",
     [
@@ -97,6 +98,7 @@ def refusals(cases, attempt):
     return refused
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:checkpoint. continuing")
 @pytest.mark.parametrize("release", ["1e5e96e", "7e26f2f", None])
 def test_random_changes_of_a_checkpoint(release, tmp_path):
@@ -124,6 +126,7 @@ def test_random_changes_of_a_saved_solution(tmp_path):
     assert refusals(mutations(header, 500), load) > 250
 
 
+@pytest.mark.slow
 def test_random_changes_of_solve_json(tmp_path, capsys):
     kept = json.loads((FILES / "7e26f2f" / "command" / "kept" / "solve.json").read_text())
 

@@ -43,6 +43,7 @@ def test_opaque_sam_gets_the_gradient_function():
     assert found.calls.gradient == 1 + 3 * 2
 
 
+@pytest.mark.slow
 def test_sophia_gets_the_objective():
     update = optax.contrib.sophia(0.1)
     found = run(update, 12)

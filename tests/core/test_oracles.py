@@ -44,6 +44,7 @@ def saddle_gradient(x):
 # ---- the oracles -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "functions, slope_error, product_error",
     [((intensities, intensities_gradient), 1e-11, 1e-6), ((intensities,), 1e-6, 1e-3)],
@@ -88,6 +89,7 @@ def test_large_points_keep_their_64_bits_on_the_way(x64):
 VALLEY = fl.Oracles(rosen, rosen_der)
 
 
+@pytest.mark.slow
 def test_runs_sweeps_and_transformed_runs_agree(x64):
     starts = np.array([[-1.2, 1.0], [0.0, 0.0]])
     alone = [fl.minimize(VALLEY, x, LBFGS) for x in starts]
@@ -111,6 +113,7 @@ def test_a_checkpoint_continues_the_run_and_knows_other_functions(x64, tmp_path)
         fl.minimize(other, x0, LBFGS, steps=12, checkpoint=tmp_path)
 
 
+@pytest.mark.slow
 def test_a_point_where_the_objective_is_not_defined_ends_the_run_before_it(x32):
     def log_barrier(x):
         return float(x[0] - 1e-3 * np.log(x[0])) if x[0] > 0 else np.nan
@@ -122,6 +125,7 @@ def test_a_point_where_the_objective_is_not_defined_ends_the_run_before_it(x32):
 # ---- certificates ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("functions", [(saddle,), (saddle, saddle_gradient)], ids=["value alone", "gradient"])
 def test_the_saddle_has_its_known_direction_and_the_certificate_the_error_of_the_differences(functions, dtype):
     c = fl.certify(fl.Oracles(*functions), np.zeros(2, dtype))
@@ -152,12 +156,14 @@ def test_a_minimum_at_a_large_value_is_stationary_within_the_error_of_the_gradie
     assert c.verdict is not Verdict.NOT_STATIONARY and c.gradient_error > 1e-4
 
 
+@pytest.mark.slow
 def test_a_kink_is_no_minimum(x32):
     functions = (lambda x: abs(x[0]) + x[1] ** 2, lambda x: np.array([np.sign(x[0]), 2 * x[1]]))
     c = fl.certify(fl.Oracles(*functions), np.zeros(2))
     assert c.verdict is Verdict.INCONCLUSIVE and "kink" in c.reason
 
 
+@pytest.mark.slow
 def test_twenty_thousand_coordinates(x32):
     curvatures = np.linspace(0.5, 3, 20_000)
     problem = fl.Oracles(lambda x: 0.5 * float(x @ (curvatures * x)), lambda x: curvatures * x)

@@ -60,6 +60,7 @@ def products(problem):
     )
 
 
+@pytest.mark.slow
 def test_gradient_and_hessian_product_match_finite_differences(x64):
     problem = bound(fit, FIT, args=DATA)
     value, gradient = jax.jit(lambda x: problem.value_and_gradient(x))(FIT)
@@ -74,6 +75,7 @@ def test_gradient_and_hessian_product_match_finite_differences(x64):
             jax.tree.map(functools.partial(np.testing.assert_allclose, rtol=1e-6, atol=1e-9), product, expected)
 
 
+@pytest.mark.slow
 def test_hessian_products_match_the_dense_hessian(x64):
     problem = bound(fit, FIT, args=DATA)
     dense = np.asarray(jax.jit(jax.hessian(lambda v: fit(trees.unflatten(v, FIT), *DATA)))(trees.flatten(FIT)))
@@ -83,6 +85,7 @@ def test_hessian_products_match_the_dense_hessian(x64):
         np.testing.assert_allclose(trees.flatten(product), dense @ np.asarray(trees.flatten(v)), rtol=1e-12, atol=1e-13)
 
 
+@pytest.mark.slow
 def test_closed_forms_that_a_subclass_overrides_are_used(x64):
     class Quadratic(Problem):
         matrix: jax.Array
@@ -110,6 +113,7 @@ def intensities(z, rows):
     return jnp.sum((w.real**2 + w.imag**2 - 1) ** 2)
 
 
+@pytest.mark.slow
 def test_complex_gradient_is_the_steepest_ascent(x64):
     # d/dt f(z + t v) = Re⟨∇f, v⟩ for real t; closed form: 4 Mᴴ((|Mz|² − 1) Mz).
     problem = bound(intensities, Z, args=(M,))
@@ -125,6 +129,7 @@ def test_complex_gradient_is_the_steepest_ascent(x64):
     assert float(central(problem.value, Z, unit, 1e-6)) == pytest.approx(np.linalg.norm(gradient), rel=1e-7)
 
 
+@pytest.mark.slow
 def test_complex_gradient_and_hessian_agree_with_the_real_view(x64):
     problem = bound(intensities, Z, args=(M,))
 
@@ -140,6 +145,7 @@ def test_complex_gradient_and_hessian_agree_with_the_real_view(x64):
         np.testing.assert_allclose(np.concatenate([product.real, product.imag]), expected, rtol=1e-11)
 
 
+@pytest.mark.slow
 def test_a_step_against_the_complex_gradient_descends(x64):
     # f = ‖z − a‖²: with the gradient 2(z − a) a step of ½ ends at a.
     a = np.array([1 + 2j, -3j, 0.5])
@@ -197,6 +203,7 @@ def gradients(x, rows):
     return (2 * (np.sin(t) - 0.3) * np.cos(t))[:, None] * rows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "wrap", [lambda p, x: p, lambda p, x: bound(p, x, needs=frozenset({"per_example"}))], ids=["user", "bound"]
 )
@@ -210,6 +217,7 @@ def test_per_example_gradients_average_to_the_gradient(x64, wrap):
     assert problem.size == 6 and problem.random
 
 
+@pytest.mark.slow
 def test_complex_per_example_gradients(x64):
     def loss(z, rows):
         w = rows @ z
@@ -220,6 +228,7 @@ def test_complex_per_example_gradients(x64):
     np.testing.assert_allclose(out, (4 * (np.abs(w) ** 2 - 1) * w)[:, None] * M.conj(), rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_minibatches_are_rows_drawn_with_replacement_and_unbiased(x64):
     x = np.array([0.4, -1.2])
     for size in (1, 4):
@@ -240,6 +249,7 @@ def test_minibatches_are_rows_drawn_with_replacement_and_unbiased(x64):
             assert abs(distinct - 60 / 216) < 5 * np.sqrt(0.28 * 0.72 / 4000)
 
 
+@pytest.mark.slow
 def test_a_minibatch_of_each_single_row_averages_to_the_gradient(x64):
     x = np.array([0.4, -1.2])
     problem = bound(fl.FiniteSum(losses, DATA_ROWS, 1), x)
@@ -252,6 +262,7 @@ def test_a_minibatch_of_each_single_row_averages_to_the_gradient(x64):
     np.testing.assert_allclose(np.mean([estimates[i] for i in range(6)], axis=0), problem.gradient(x), rtol=1e-13)
 
 
+@pytest.mark.slow
 def test_rows_of_several_arrays_stay_together(x64):
     def loss(x, batch):
         return batch["target"] * (batch["row"] @ x)

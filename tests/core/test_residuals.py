@@ -17,6 +17,7 @@ def line(p, x):
     return p[0] + p[1] * x
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", LOSSES)
 def test_value_and_weights_are_those_of_scipy(loss, x64):
     problem, p = fl.Residuals(line, X, Y, 0.2, loss=loss, loss_scale=0.7), np.array([0.4, 0.1])

@@ -53,6 +53,7 @@ class _ByPath(dict):
         raise NotImplementedError
 
 
+@pytest.mark.slow
 def test_newest_jax_continues_a_loss_with_a_loop_from_its_checkpoint(tmp_path):
     def looped(x):
         return jnp.sum((jax.lax.fori_loop(0, 3, lambda _, total: total + x, x) - 1) ** 2)
@@ -74,6 +75,7 @@ def late(boundary):
     return adam(optax.piecewise_constant_schedule(0.05, {boundary: 0.5}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "after", "part"),
     [
@@ -174,6 +176,7 @@ def test_a_field_that_the_state_gained_is_initialized_with_a_warning(tmp_path):
     np.testing.assert_allclose(resumed.x, run(None, 15, solver=HeavyBall()).x, rtol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("before", "after"), [(WithCounter, HeavyBall), (HeavyBall, Nested)])
 def test_a_field_that_was_dropped_or_moved_loses_nothing(before, after, tmp_path):
     run(tmp_path, 10, solver=before())

@@ -34,6 +34,7 @@ def test_each_stage_takes_its_steps_and_hands_on_its_point(x64):
     assert int(run.state.stage) == 2
 
 
+@pytest.mark.slow
 def test_a_stage_ends_where_its_rule_is_met(x64):
     polish = fl.optimizer(optax.lbfgs)
     run = fl.minimize(bowl, START, fl.sequence((sgd(0.1), fl.below("value", 1.0)), polish), record=("value", "stage"))
@@ -55,6 +56,7 @@ def test_a_method_ends_its_stage_by_its_own_test():
     assert str(run.status).startswith("converged by Lloyd, then Lloyd's own test")
 
 
+@pytest.mark.slow
 def test_minibatches_then_the_whole():
     rows = np.arange(6, dtype=np.float32)
     problem = fl.FiniteSum(lambda x, rows: (x[0] - rows) ** 2 / 2, rows, 2)
@@ -66,6 +68,7 @@ def test_minibatches_then_the_whole():
     np.testing.assert_allclose(run.x, x, rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_in_a_sweep_and_inside_jit():
     rates = [0.1, 0.2]
     solvers = [fl.sequence((sgd(rate), 2), sgd(0.05)) for rate in rates]

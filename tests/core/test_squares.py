@@ -18,6 +18,7 @@ def bound(fn):
     return bind(fn, x, rebuild)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fn",
     [
@@ -39,6 +40,7 @@ def test_sums_of_squares(fn, x64):
     np.testing.assert_allclose(fn(2 * x) - jnp.sum(problem.residuals(2 * x) ** 2) / 2, constant, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fn",
     [

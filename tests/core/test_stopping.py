@@ -27,6 +27,7 @@ def halve(stop, problem=half_square, steps=60, **options):
 BOUNDED = fl.Objective(lambda x: 3 + half_square(x), lower_bound=3.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("stop", "ending", "step", "met"),
     [
@@ -50,6 +51,7 @@ def test_each_rule(stop, ending, step, met):
     assert (solution.status.advice == "") == (ending == "converged")
 
 
+@pytest.mark.slow
 def test_residual():
     """½ 4⁻ᵗ ≤ 2⁻⁹ at t = 4, above the declared bound."""
     solution = halve(fl.residual(2.0**-9), BOUNDED)
@@ -61,6 +63,7 @@ def slow(x):
     return 1 + 0.5 * x**2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tolerance", [0.2, 1e-2, 1e-4])
 @pytest.mark.parametrize("window", [1, 3])
 def test_decrease(tolerance, window):
@@ -93,6 +96,7 @@ def test_decrease_below_zero():
     assert int(solution.steps) == step > 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("stop", "ending", "step", "met"),
     [
@@ -151,6 +155,7 @@ def test_the_window_belongs_to_its_rule():
     assert int(halve(fl.decrease(1e-30, window=50) | pair, slow).steps) == alone
 
 
+@pytest.mark.slow
 def test_divergence_comes_before_every_rule():
     fn = lambda x: -x + 0.0 * jnp.sqrt(4.5 - x)  # noqa: E731
     solver = fl.optimizer(optax.sgd, learning_rate=1.0)
@@ -158,6 +163,7 @@ def test_divergence_comes_before_every_rule():
     assert str(solution.status) == "diverged at step 5"
 
 
+@pytest.mark.slow
 def test_rules_look_at_records_where_values_cost():
     """Minibatches: the pass ends at steps 3, 6, …; the norm is small enough at 10, seen at 12."""
     problem = fl.FiniteSum(lambda x, rows: 0.5 * x**2 + 0 * rows, np.zeros(6, np.float32), batch_size=2)
@@ -182,12 +188,14 @@ class Below(StoppingRule):
         return memory >= self.times, memory
 
 
+@pytest.mark.slow
 def test_a_rule_of_ones_own():
     """½ 4⁻ᵗ < 0.01 from t = 3 on: for the fourth time at 6."""
     for stop in (Below(0.01, 4), fl.gradient_norm(0) | Below(0.01, 4)):
         assert str(halve(stop).status) == "converged by below(0.01, 4) at step 6"
 
 
+@pytest.mark.slow
 def test_rules_inside_jit_name_a_number_that_nobody_knows_yet():
     @jax.jit
     def run(tolerance):

@@ -30,6 +30,7 @@ def lane(tree, *at):
     return jax.tree.map(lambda a: np.asarray(a)[at], tree)
 
 
+@pytest.mark.slow
 def test_lanes_are_single_runs(x64):
     x0 = np.array([-1.2, 1.0, 0.5])
     swept = fl.sweep(valley, x0, adams(), steps=300, stop=fl.gradient_norm(1e-2))
@@ -44,6 +45,7 @@ def test_lanes_are_single_runs(x64):
         np.testing.assert_allclose(swept.value[i], alone.value, rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_a_lane_does_not_depend_on_the_others(dtype):
     x0 = rosenbrock(10).start(jax.random.key(0))
     together = fl.sweep(valley, x0, adams(np.geomspace(1e-4, 1e-2, 24)), steps=200, stop=None)
@@ -71,12 +73,14 @@ print("equal")
 """
 
 
+@pytest.mark.slow
 def test_without_fused_multiply_add_the_bits_are_those_of_minimize(monkeypatch):
     monkeypatch.setenv("XLA_FLAGS", "--xla_cpu_max_isa=AVX")
     done = subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, text=True, timeout=120)
     assert done.stdout.strip() == "equal", done.stderr
 
 
+@pytest.mark.slow
 def test_solvers_keys_and_starts_make_a_grid(x64):
     saddle = lambda x: 0.5 * (x[0] ** 2 - x[1] ** 2) + 0.25 * x[1] ** 4  # noqa: E731
     solvers = [
@@ -95,12 +99,14 @@ def test_solvers_keys_and_starts_make_a_grid(x64):
     assert fl.sweep(saddle, np.ones(2), solvers[0], keys=[3, 4], steps=5).x.shape == (2, 2)
 
 
+@pytest.mark.slow
 def test_a_callable_model_is_a_point(x64):
     model = eqx.nn.MLP(2, "scalar", 3, 1, key=jax.random.key(0))
     swept = fl.sweep(lambda m: jnp.sum(m(jnp.ones(2)) ** 2), model, adams((1e-3, 1e-2)), steps=3, stop=None)
     assert swept.x.layers[0].weight.shape == (2, 3, 2)
 
 
+@pytest.mark.slow
 def test_a_diverging_lane_stops_alone_at_its_last_finite_point(x64):
     x0 = np.array([-1.2, 1.0])
     solvers = [fl.optimizer(optax.sgd, learning_rate=rate) for rate in (1e-4, 1.0)]
@@ -120,6 +126,7 @@ def test_a_diverging_lane_stops_alone_at_its_last_finite_point(x64):
     assert np.isfinite(swept.value).all()
 
 
+@pytest.mark.slow
 def test_minibatches_and_records_between_passes(x64):
     rng = np.random.default_rng(0)
     rows, targets = rng.normal(size=(40, 3)), rng.normal(size=40)
@@ -135,6 +142,7 @@ def test_minibatches_and_records_between_passes(x64):
             np.testing.assert_allclose(swept.history["value"][i, j], alone.history["value"], rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_long_sweeps_keep_every_record(x64, monkeypatch):
     from fallline.core import sweep as module
 
@@ -148,6 +156,7 @@ def test_long_sweeps_keep_every_record(x64, monkeypatch):
     np.testing.assert_array_equal(thinned.history["value"], whole.history["value"][:, ::7])
 
 
+@pytest.mark.slow
 def test_numbers_do_not_recompile(x64):
     x0 = np.array([-1.2, 1.0])
     fl.sweep(valley, x0, adams((1e-3, 1e-2)), steps=10)
@@ -156,6 +165,7 @@ def test_numbers_do_not_recompile(x64):
     assert not compiled
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "words"),
     [
@@ -184,6 +194,7 @@ class Picky(type(fl.optimizer(optax.sgd, learning_rate=0.1))):
             raise fl.InputError("learning_rate", float(self.numbers["learning_rate"]), "at most 1 here")
 
 
+@pytest.mark.slow
 def test_every_solver_checks_the_problem(x64):
     def picky(rate):
         plain = fl.optimizer(optax.sgd, learning_rate=rate)
@@ -194,6 +205,7 @@ def test_every_solver_checks_the_problem(x64):
         fl.sweep(valley, np.zeros(2), [picky(1e-3), picky(2.0)], steps=2)
 
 
+@pytest.mark.slow
 def test_the_best_solver_is_marked(x64):
     rates = (0.001, 0.1, 0.01)
     solvers = [fl.optimizer(optax.sgd, learning_rate=rate) for rate in rates]
@@ -236,6 +248,7 @@ def test_a_metric_gets_the_model_of_a_single_solver(x64):
     assert swept.metrics["drawn"] == 0.5 and "drawn" in str(swept)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("metrics", [bowl, {1: bowl}, {"a": 1.0}, {"a": lambda x: x}, {"a": lambda x: None}])
 def test_bad_metrics_are_refused_before_the_run(metrics, x64, monkeypatch):
     monkeypatch.setattr("fallline.core.pacing.in_chunks", None)
@@ -244,6 +257,7 @@ def test_bad_metrics_are_refused_before_the_run(metrics, x64, monkeypatch):
             run(bowl, jnp.ones(3), solvers, metrics=metrics)
 
 
+@pytest.mark.slow
 def test_a_time_limit_ends_all_lanes(x64):
     for _ in range(2):  # the second time without compiling
         swept = fl.sweep(jnp.sum, jnp.zeros(3), SGDS, steps=10**9, stop=fl.time_limit(0.3))

@@ -50,6 +50,7 @@ def double(point):
 # --- the real view --------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @QUICK
 @hypothesis.given(points())
 def test_flatten_and_unflatten_are_inverse(point):
@@ -64,6 +65,7 @@ def test_flatten_and_unflatten_are_inverse(point):
         assert np.asarray(b).tobytes() == a.tobytes()  # infinities and signed zeros too
 
 
+@pytest.mark.slow
 @QUICK
 @hypothesis.given(points(1000))
 @hypothesis.example({"first": np.array(0.0), "rest": (np.array(4097j, np.complex64),)})
@@ -79,6 +81,7 @@ def test_norm_is_that_of_all_real_coordinates(point):
     np.testing.assert_allclose(norm, np.sqrt(np.sum(squares)).astype(np.float64), rtol=40 * info.eps)
 
 
+@pytest.mark.slow
 def test_norm_of_many_bfloat16_entries_is_accumulated_in_float32():
     # In bfloat16 a sum of ones stops at 256.
     norm = trees.norm({"a": jnp.ones(1000, jnp.bfloat16), "b": jnp.full((24,), 2, jnp.bfloat16)})

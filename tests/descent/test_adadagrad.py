@@ -131,6 +131,7 @@ def taken(solver, sum_of, x, steps):
     return state
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("test", "update", "replace", "most"),
     [
@@ -224,6 +225,7 @@ def test_where_nothing_is_checked_a_batch_is_of_all_examples_at_most(x64):
     assert int(state.batch_size) == int(state.samples) == N
 
 
+@pytest.mark.slow
 def test_with_replacement_the_draws_are_uniform_and_independent(x64):
     counts = drawn(replace=True, size=9, steps=400)
     assert (counts.sum(1) == 9).all() and counts.max() > 1
@@ -279,6 +281,7 @@ def test_the_work_grows_with_the_batch_and_nothing_is_compiled_for_it(x64):
     assert int(state.calls.minibatch) == sum(work)
 
 
+@pytest.mark.slow
 def test_other_numbers_and_growing_batches_share_one_program_of_minimize(x64):
     def run(eta, size, rate):
         solver = adadagrad(rate, test=NormTest(eta), batch_size=size, max_batch_size=50)
@@ -314,6 +317,7 @@ def test_a_learning_rate_measured_in_samples(x64):
         np.testing.assert_allclose(state.x, x, rtol=1e-7)  # Optax's schedules count in 32 bits
 
 
+@pytest.mark.slow
 def test_any_optimizer_can_be_plugged_in(x64):
     adam = optax.chain(optax.scale_by_adam(), by_samples(lambda samples: 0.1 / (1 + samples / N)))
     state = taken(adadagrad(update=adam, batch_size=N, replace=False), problem(), start(), 5)
@@ -329,6 +333,7 @@ def beyond_five(x, rows):
     return jnp.where(rows > 5, jnp.nan, 1.0) * x
 
 
+@pytest.mark.slow
 def test_nan_is_not_hidden_and_leaves_the_batch_size(x64):
     broken = fl.FiniteSum(beyond_five, np.arange(12.0), batch_size=5)
     state = taken(adadagrad(batch_size=11, replace=False), broken, jnp.ones(()), 1)
@@ -355,6 +360,7 @@ def distance(x, a):
     return jnp.abs(x - a) ** 2
 
 
+@pytest.mark.slow
 def test_complex_points(x64):
     """|z − a|² over complex a: as in the plane, where the gradients are 2 (z − a)."""
     points = np.random.default_rng(3).normal(size=(12, 2))
@@ -370,6 +376,7 @@ def test_complex_points(x64):
     np.testing.assert_allclose(state.candidate, candidate("augmented", g), rtol=1e-10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("most", "size"), [(5, 1), (15, 3), (1000, 6)])
 def test_examples_by_a_few_at_a_time_have_the_same_moments(most, size, x64, monkeypatch):
     monkeypatch.setattr(fallline.descent.micro_batches, "_CACHE", most)
@@ -395,6 +402,7 @@ def test_examples_by_a_few_at_a_time_have_the_same_moments(most, size, x64, monk
 # ---- the updates --------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_adagrad_norm_has_one_accumulator_for_all_parameters(dtype):
     draw = np.random.default_rng(0)
     steps = [{"a": draw.normal(size=(2, 3)).astype(dtype), "b": draw.normal(size=()).astype(dtype)} for _ in range(5)]
@@ -408,6 +416,7 @@ def test_adagrad_norm_has_one_accumulator_for_all_parameters(dtype):
     assert state.sum_of_squares.shape == ()
 
 
+@pytest.mark.slow
 def test_adagrad_is_the_formula_and_optax_s_where_eps_is_zero(x64):
     gradients = np.random.default_rng(1).normal(size=(6, 4))
     gradients[:, 2] = 0
@@ -423,6 +432,7 @@ def test_adagrad_is_the_formula_and_optax_s_where_eps_is_zero(x64):
         assert a[2] == 0
 
 
+@pytest.mark.slow
 def test_accumulators_have_32_bits(x32):
     for update in (scale_by_adagrad_norm(1.0), scale_by_adagrad(1.0)):
         g = jnp.full(3, 1e-2, jnp.bfloat16)
@@ -433,6 +443,7 @@ def test_accumulators_have_32_bits(x32):
         assert float(jnp.max(state.sum_of_squares)) > 1.004
 
 
+@pytest.mark.slow
 def test_in_a_training_loop_of_ones_own(x64):
     """A controller and an update chained reproduce the solver's steps on all examples."""
     update = optax.chain(adapt_batch_size(NormTest(0.7), 4, N - 1), adagrad_norm(0.8))

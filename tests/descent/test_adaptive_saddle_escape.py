@@ -87,6 +87,7 @@ def test_the_points_are_those_of_the_algorithm(blocks, corrected, dtype):
         assert state[0].second_moment.shape == ((4,) if blocks == "diag" else (4, 4))
 
 
+@pytest.mark.slow
 def test_full_sees_the_parameters_as_one_vector_and_leaf_each_on_its_own(x64):
     gradients = normal(9, 5)
     split = {"a": gradients[:, :2], "b": gradients[:, 2:].reshape(9, 1, 3)}
@@ -111,6 +112,7 @@ def test_the_diagonal_is_rmsprop_with_eps_in_the_root(x64):
     np.testing.assert_allclose(ours, theirs, rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_the_first_step_has_length_one_and_without_correction_is_too_long(x64):
     g, x = jnp.array([3.0, -4.0]), jnp.zeros(2)
 
@@ -123,6 +125,7 @@ def test_the_first_step_has_length_one_and_without_correction_is_too_long(x64):
     np.testing.assert_allclose(first(bias_correction=False), [6.0, -8.0], rtol=1e-7)
 
 
+@pytest.mark.slow
 def test_a_turned_problem_gives_turned_steps_of_the_full_matrix_only(x64):
     gradients, c = normal(10, 2) * [1.0, 0.1], np.sqrt(0.5)
     turn = np.array([[c, -c], [c, c]])
@@ -136,6 +139,7 @@ def test_a_turned_problem_gives_turned_steps_of_the_full_matrix_only(x64):
     assert gaps["diag"] > 0.1
 
 
+@pytest.mark.slow
 def test_burn_in_only_looks(x64):
     gradients, x = normal(6, 3), jnp.zeros(3)
 
@@ -150,6 +154,7 @@ def test_burn_in_only_looks(x64):
     assert int(seen.count) == 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("blocks", ["full", "leaf", "diag"])
 @pytest.mark.parametrize("burn_in", [0, 9])
 def test_nan_remains_also_in_the_burn_in(blocks, burn_in):
@@ -160,6 +165,7 @@ def test_nan_remains_also_in_the_burn_in(blocks, burn_in):
     assert np.isnan(after[1])
 
 
+@pytest.mark.slow
 def test_rounding_in_a_singular_matrix_is_clipped(x32):
     # In float32 the eigenvalues of a matrix of rank one and size 1e9 are off by about 10, some below zero.
     gradients = np.broadcast_to(1e4 * normal(6, seed=3), (8, 6)).astype(np.float32)
@@ -252,6 +258,7 @@ def test_the_noise_of_few_samples_has_no_smallest_eigenvalue():
     assert np.isnan(noise_isotropy(jnp.array([[1.0, jnp.nan]])).nu)
 
 
+@pytest.mark.slow
 def test_the_noise_of_a_finite_sum(x64):
     rows = jnp.asarray(normal(20, 2))
     problem = fl.FiniteSum(lambda x, batch: batch @ x, rows)
@@ -305,6 +312,7 @@ def test_the_defaults_balance_the_estimate(x64):
     assert int(traced) == 19
 
 
+@pytest.mark.slow
 def test_it_composes_with_optax(x64):
     x, g = {"a": jnp.ones(2), "b": jnp.ones(())}, {"a": jnp.array([3.0, 4.0]), "b": jnp.ones(())}
     update = adaptive_saddle_escape(0.1, 0.2, 5, burn_in=0)
@@ -328,6 +336,7 @@ def test_it_composes_with_optax(x64):
     assert nothing == {}
 
 
+@pytest.mark.slow
 def test_it_leaves_a_saddle_as_a_solver(x64):
     rows = jnp.asarray(normal(200, 2) * [0.3, 0.03])
     problem = fl.FiniteSum(lambda x, z: x[0] ** 2 - 0.1 * x[1] ** 2 + jnp.sum(x**10) + z @ x, rows, batch_size=1)

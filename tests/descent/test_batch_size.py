@@ -73,6 +73,7 @@ TESTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TESTS)
 def test_candidates_are_those_of_the_definitions(name, dtype):
     for seed in range(3):
@@ -116,6 +117,7 @@ def test_orthogonality_subtracts_the_whole_projection_before_it_squares(x64):
     np.testing.assert_allclose([along.along, across.total], 0.75 * 25, rtol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("by_coordinate", "dtype"), [(False, np.float32), (True, np.float64)])
 def test_micro_batches_of_any_lengths_merge_to_the_whole(by_coordinate, dtype, x64):
     stacked = gradients(23, dtype=dtype)
@@ -142,6 +144,7 @@ def test_equal_micro_batches_follow_total_variance(x64):
     np.testing.assert_allclose(merged.squares / merged.count, total.sum(), rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_weights_leave_out_what_fills_up_a_batch_and_nothing_is_neutral(x64):
     stacked = gradients(6)
     weights = np.array([1.0, 1.0, 0.0, 1.0, 0.0, 1.0])
@@ -155,6 +158,7 @@ def test_weights_leave_out_what_fills_up_a_batch_and_nothing_is_neutral(x64):
     np.testing.assert_allclose(merged_of(ours, moments_of(stacked, np.zeros(6))).squares, ours.squares, rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_small_noise_around_a_large_mean_is_not_lost_in_32_bits(x32):
     noise = np.random.default_rng(0).normal(size=(64, 3)).astype(np.float32)
     stacked = (1e3 + 1e-1 * noise).astype(np.float32)
@@ -171,6 +175,7 @@ def test_the_inner_product_test_does_not_underflow(x32):
     np.testing.assert_allclose(TESTS["inner"].candidate(seen_of(small)), by_hand(stacked)["inner"], rtol=1e-4)
 
 
+@pytest.mark.slow
 def test_entries_may_be_means_of_micro_batches(x64):
     """The variance of an example is `rows` times that between means; both estimate the same."""
     means = gradients(9)
@@ -181,6 +186,7 @@ def test_entries_may_be_means_of_micro_batches(x64):
     np.testing.assert_allclose(seen_of(many.mean(1), rows=8).total, 5, rtol=0.05)
 
 
+@pytest.mark.slow
 def test_complex_gradients_are_their_real_view(x64):
     pair = gradients(5)
     real = {"z": np.concatenate([pair["b"], -2 * pair["b"] + 1], axis=1)}
@@ -190,6 +196,7 @@ def test_complex_gradients_are_their_real_view(x64):
     np.testing.assert_allclose(moments_of(both).squares, moments_of(real).squares, rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_sixteen_bits_are_added_up_in_32(x32):
     stacked = jax.tree.map(lambda a: jnp.asarray(a, jnp.bfloat16), gradients(200))
     seen = seen_of(stacked)
@@ -207,6 +214,7 @@ class Wants(BatchSizeTest):
 NOTHING = Statistics(jnp.zeros(2), jnp.zeros(()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("wanted", "size", "maximum", "expected"),
     [
@@ -227,6 +235,7 @@ def test_the_next_batch_size(wanted, size, maximum, expected, x32):
     assert int(next_batch_size(Wants(wanted), NOTHING, size, maximum)) == expected
 
 
+@pytest.mark.slow
 def test_without_noise_the_batch_stays_and_around_nothing_it_is_the_largest(x64):
     still = {"w": np.ones((4, 3))}
     noise = {"w": np.array([[1.0, 0.0], [-1.0, 0.0]])}
@@ -249,6 +258,7 @@ def test_nan_is_not_hidden(x64):
         assert np.isnan(test.candidate(seen_of(stacked)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "words"),
     [
@@ -298,6 +308,7 @@ def test_a_transformation_carries_the_batch_size(x64):
     assert sizes[-1] > 3 and int(state[0].steps) == len(sizes) - 1
 
 
+@pytest.mark.slow
 def test_it_tests_at_intervals_and_no_more_at_the_largest(x32):
     stacked = jnp.asarray([[1.0], [-1.0], [1.5]])
     update = adapt_batch_size(NormTest(1.0), 2, 30, test_interval=3)
@@ -318,6 +329,7 @@ def test_it_tests_at_intervals_and_no_more_at_the_largest(x32):
     assert float(state.candidate) == 0 and int(state.batch_size) == 30
 
 
+@pytest.mark.slow
 def test_behind_a_mask_the_test_is_of_what_is_left(x64):
     stacked = gradients()
     mean = jax.tree.map(lambda a: a.mean(0), stacked)

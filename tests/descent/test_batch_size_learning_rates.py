@@ -40,6 +40,7 @@ def test_the_numbers_are_those_of_the_rule(dtype):
     assert rates.largest.dtype == dtype
 
 
+@pytest.mark.slow
 def test_the_full_batch_has_the_full_hessian(x64):
     rates = batch_size_learning_rates(50, largest=3.0, variance=7.0, parameters=9, examples=50)
     assert (float(rates.largest), float(rates.overlap), float(rates.edge)) == (3.0, 1.0, 0.0)
@@ -64,6 +65,7 @@ def test_along_replaces_the_isotropic_level_but_not_the_edge(x64):
     np.testing.assert_allclose(rates.threshold, (4 / 2.25) / (1 + 4 / 225), rtol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("eigenvalue", [0.5, 1.5, 4.0])
 def test_a_random_matrix_does_what_the_rule_says(eigenvalue, x64):
     p, noise = 400, 1.0
@@ -81,6 +83,7 @@ def test_a_random_matrix_does_what_the_rule_says(eigenvalue, x64):
     assert abs(np.mean(overlaps) - float(found.overlap)) < 0.06
 
 
+@pytest.mark.slow
 def test_numbers_may_be_traced_and_nan_stays_nan(x64):
     fn = jax.jit(lambda a, b: batch_size_learning_rates(b, largest=a, variance=0.2, parameters=60, examples=100))
     found = fn(1.5, jnp.array([2.0, 40.0]))
@@ -154,6 +157,7 @@ def test_a_cap_stops_the_growth_on_both_sides():
     np.testing.assert_allclose(scale_learning_rate(0.1, 8, 12, "sgd", cap=16), 0.15, rtol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"examples": 5000}, {"along": 90.0}])
 def test_a_capped_rate_is_never_above_what_is_stable_on_all_data(options):
     """From the largest stable rate at any batch size, to any other."""

@@ -64,6 +64,7 @@ def test_a_refresh_takes_the_largest_and_the_heaviest_positive_value(values, opt
     np.testing.assert_allclose([state.learning_rate, state.momentum], expected, rtol=1e-9, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_of_few_steps_the_values_are_those_of_lanczos(x64):
     draw = np.random.default_rng(0)
     a = draw.normal(size=(30, 30))
@@ -83,6 +84,7 @@ def test_of_few_steps_the_values_are_those_of_lanczos(x64):
     assert float(state.largest) < np.linalg.eigvalsh(a)[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "values", [[-1, -2, -3, -1, -1, -1], [0] * 6, [np.nan, 1, 2, 2, 2, 2], [np.inf, 1, 2, 2, 2, 2]]
 )
@@ -116,6 +118,7 @@ def test_the_points_are_those_of_heavy_ball(dtype):
     assert at.dtype == dtype
 
 
+@pytest.mark.slow
 def test_on_a_quadratic_the_whole_pair_has_polyaks_rate(x64):
     values = jnp.array([100.0, 30.0, 1.0, 1.0, 1.0])
     update = curvature_learner()
@@ -133,6 +136,7 @@ def test_on_a_quadratic_the_whole_pair_has_polyaks_rate(x64):
     assert abs(rate - 9 / 11) < 0.03  # √ρ = (10 − 1)/(10 + 1), times t^(1/t)
 
 
+@pytest.mark.slow
 def test_a_chain_a_mask_and_a_compiled_refresh(x64):
     params = {"w": jnp.ones(4), "frozen": jnp.ones(2)}
     scale = jnp.array([9.0, 1.0, 1.0, 1.0])
@@ -156,6 +160,7 @@ def test_a_chain_a_mask_and_a_compiled_refresh(x64):
     np.testing.assert_allclose(updates["frozen"], 1.0)
 
 
+@pytest.mark.slow
 def test_bfloat16_parameters_have_a_float32_buffer_and_products_in_their_own_dtype():
     params = jnp.ones(4, jnp.bfloat16)
     update = curvature_learner(0.5, 0.5)
@@ -173,6 +178,7 @@ def test_bfloat16_parameters_have_a_float32_buffer_and_products_in_their_own_dty
     assert steps.dtype == jnp.bfloat16 and after.trace.dtype == jnp.float32
 
 
+@pytest.mark.slow
 def test_a_sweep_over_rates_is_one_program(x64):
     def end(rate):
         update = curvature_learner(rate, 0.5)

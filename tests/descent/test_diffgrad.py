@@ -45,6 +45,7 @@ def test_the_points_are_those_of_the_algorithm(options, dtype):
     np.testing.assert_allclose(points, expected, rtol=40 * np.finfo(dtype).eps, atol=40 * np.finfo(dtype).eps)
 
 
+@pytest.mark.slow
 def test_a_constant_gradient_gives_half_of_adam_from_the_second_step_on(x64):
     gradients = [jnp.array([3.0, -0.2])] * 4
     ours, _ = run(diffgrad(0.1), gradients, jnp.zeros(2))
@@ -65,6 +66,7 @@ def test_the_previous_gradient_is_kept_and_not_a_view_of_the_present_one(x64):
     assert int(state.count) == 2
 
 
+@pytest.mark.slow
 def test_friction_can_be_chosen(x64):
     gradients = np.random.default_rng(1).normal(size=(6, 3))
     ours, _ = run(diffgrad(0.1, friction=lambda previous, g: jnp.ones_like(g)), gradients, jnp.zeros(3))
@@ -72,6 +74,7 @@ def test_friction_can_be_chosen(x64):
     np.testing.assert_allclose(ours, adam, rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_it_composes_with_optax():
     x, g = {"a": jnp.ones(2), "b": jnp.ones(())}, {"a": jnp.ones(2), "b": jnp.ones(())}
     masked = optax.masked(diffgrad(0.1), {"a": True, "b": False})

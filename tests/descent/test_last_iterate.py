@@ -69,6 +69,7 @@ def test_the_schedule_follows_from_what_is_known(options, kind):
     np.testing.assert_array_equal(ours, named)
 
 
+@pytest.mark.slow
 def test_the_ends_of_the_linear_schedule(x64):
     T = 64
     schedule = last_iterate_schedule(1.0, T)
@@ -124,6 +125,7 @@ INSTANCES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", INSTANCES)
 def test_the_points_are_those_of_the_algorithm(name, dtype):
     mirror, prox = INSTANCES[name]
@@ -140,6 +142,7 @@ def test_the_points_are_those_of_the_algorithm(name, dtype):
     assert int(state.count) == 10
 
 
+@pytest.mark.slow
 def test_zeros_of_the_proximal_step_are_exact():
     x, g = jnp.array([0.3, -0.7, 1e-3]), jnp.array([0.1, 0.2, -5.0])
     update = prox_mirror(1.0, prox=L1(2.0))
@@ -176,6 +179,7 @@ def test_the_last_point_of_a_quadratic_with_noise(x64):
     np.testing.assert_allclose(x, expected, rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_it_composes_with_optax():
     x = {"a": jnp.array([0.4, 0.6]), "b": jnp.ones((), jnp.bfloat16)}
     g = {"a": jnp.array([1.0, -1.0]), "b": jnp.ones((), jnp.bfloat16)}
@@ -203,6 +207,7 @@ def test_it_composes_with_optax():
     np.testing.assert_allclose(second["a"], direct, rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_as_a_solver():
     def objective(x):
         return 0.5 * jnp.sum(x**2)

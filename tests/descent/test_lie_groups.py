@@ -48,6 +48,7 @@ def criterion(q):
     return np.sum((q @ HV) ** 2) + np.sum(np.linalg.solve(q.T, V) ** 2)
 
 
+@pytest.mark.slow
 @EACH
 def test_p_is_q_transposed_q_and_q_starts_as_a_multiple_of_one(x64, name):
     group, shape, fit = somewhere(name)
@@ -60,6 +61,7 @@ def test_p_is_q_transposed_q_and_q_starts_as_a_multiple_of_one(x64, name):
     np.testing.assert_allclose(matrix(group, shape, group.rescaled(fit, 3.0)), 3 * q, rtol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("normalizer", ["max", "first", "second"])
 @EACH
 def test_an_exact_fit_is_not_left_for_what_rounding_says(x64, name, normalizer):
@@ -151,6 +153,7 @@ def project(side, gradient):
     return diagonal + last
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("side", [0, 1, 2])
 def test_the_factors_of_sparse_lu_and_low_rank_move_along_their_own_gradients(x64, side):
     """L from the left, U and d from the right: each in its pattern, by automatic differentiation of the criterion."""
@@ -227,6 +230,7 @@ def off(found, expected):
     return np.linalg.norm(found - expected) / np.linalg.norm(expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("group", "h", "shape", "step"),
     [
@@ -243,6 +247,7 @@ def test_p_tends_to_the_inverse_where_the_group_has_it(x64, group, h, shape, ste
     assert off(fitted(group, h, 4000, step, shape), np.linalg.inv(h)) < 2e-2
 
 
+@pytest.mark.slow
 def test_scan_finds_the_inverse_of_what_normalizes(x64):
     """H⁻¹ = QᵀQ with Q of the group itself."""
     q = np.diag([1.0, 2.0, 0.5]) + np.outer([0.7, -0.4, 0], [0, 0, 1])
@@ -250,6 +255,7 @@ def test_scan_finds_the_inverse_of_what_normalizes(x64):
     assert off(fitted(scan(), np.linalg.inv(inverse), 4000, 0.5, (3, 2)), inverse) < 1e-3
 
 
+@pytest.mark.slow
 def test_an_indefinite_hessian_gives_the_inverse_of_its_modulus(x64):
     h, modulus = (turned(6, v, 5) for v in (np.array([-3.0, -1, 1, 2, 3, 4]), np.array([3.0, 1, 1, 2, 3, 4])))
     found = np.mean([fitted(Dense(), h, steps, 0.1) for steps in (3000, 3300, 3600, 4000)], axis=0)
@@ -263,12 +269,14 @@ def test_the_diagonal_s_sign_steps(x64):
     np.testing.assert_allclose(after[0], q - 0.1 * np.sign(np.abs(q * h) - np.abs(v / q)) * q)
 
 
+@pytest.mark.slow
 def test_max_stays_at_a_distance_and_second_does_not(x64):
     h = turned(6, np.linspace(1, 5, 6), 1)
     ends = {name: off(fitted(Dense(), h, 4000, 0.1, normalizer=name), np.linalg.inv(h)) for name in ("max", "second")}
     assert ends["max"] > 1e-2 and ends["second"] < 1e-3
 
 
+@pytest.mark.slow
 def test_the_sides_are_balanced(x64):
     group, _, fit = somewhere("kronecker")
     lopsided = (1e6 * fit[0], 1e-6 * fit[1])
@@ -277,6 +285,7 @@ def test_the_sides_are_balanced(x64):
     np.testing.assert_allclose(np.max(np.diag(left)), np.max(np.diag(right)), rtol=1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["dense", "kronecker", "sparse", "diagonal"])
 @pytest.mark.parametrize("normalizer", ["max", "first", "second"])
 def test_diagonals_stay_positive_with_large_steps(x64, name, normalizer):

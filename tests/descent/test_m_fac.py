@@ -55,6 +55,7 @@ def test_the_points_are_those_of_the_algorithm(options, dtype):
     assert {a.dtype for a in (window.rows, window.gram)} == {dtype}
 
 
+@pytest.mark.slow
 def test_the_first_update_is_long(x64):
     """u = m g/(m λ + |g|²) while all other rows are zero: the divisor is m."""
     g, m, lam = jnp.array([3.0, -0.4, 0.1]), 3, 1e-3
@@ -70,6 +71,7 @@ def test_the_window_is_chosen_for_the_model(d, m):
     assert shapes.window.rows.shape == (m, d)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unit", [1e-6, 1.0, 1e6])
 def test_the_damping_is_a_tenth_of_the_first_gradient_that_is_not_zero(unit, x32):
     draw = np.random.default_rng(4)
@@ -80,6 +82,7 @@ def test_the_damping_is_a_tenth_of_the_first_gradient_that_is_not_zero(unit, x32
     assert np.abs(ours[-1]).max() > 0.1 and not ours[0].any()
 
 
+@pytest.mark.slow
 def test_leaves_are_one_vector_and_keep_their_dtype(x32):
     draw = np.random.default_rng(1)
     flat = draw.normal(size=(5, 10)).astype(np.float32)
@@ -107,6 +110,7 @@ def test_in_the_sparse_mode_zeros_stay_and_the_rest_moves_as_if_alone(x64):
     np.testing.assert_array_equal(np.asarray(points)[:, ~left], 0)
 
 
+@pytest.mark.slow
 def test_curvature_is_used(x64):
     """Logistic regression on columns of very different scale: below gradient descent after as many steps."""
     draw = np.random.default_rng(3)
@@ -128,6 +132,7 @@ def test_curvature_is_used(x64):
     assert ends["m-fac"] < 0.8 * ends["gradient"]
 
 
+@pytest.mark.slow
 def test_nan_is_handed_on(x32):
     update, x = scale_by_m_fac(2, 0.1), jnp.ones(4)
     u, state = update.update(x.at[1].set(jnp.nan), update.init(x))
@@ -138,6 +143,7 @@ def test_nan_is_handed_on(x32):
         assert np.isnan(u).any() == expected
 
 
+@pytest.mark.slow
 def test_without_decay_no_parameters_are_needed_and_behind_a_mask_there_may_be_none():
     update = m_fac(0.1, 2, 0.1)
     update.update(jnp.ones(2), update.init(jnp.ones(2)))
@@ -146,6 +152,7 @@ def test_without_decay_no_parameters_are_needed_and_behind_a_mask_there_may_be_n
     np.testing.assert_array_equal(u["a"], 1)
 
 
+@pytest.mark.slow
 @pytest.mark.optimized
 def test_a_loop_never_copies_the_window(x32):
     update = m_fac(1e-2, 8, 1e-3, 0.9)

@@ -56,6 +56,7 @@ def test_second_divides_by_the_size_of_both_parts(x64):
         np.testing.assert_allclose(made, q**2 * g, rtol=1e-10)
 
 
+@pytest.mark.slow
 def test_matrices_and_vectors_get_their_own_groups(x64):
     """By default a matrix is preconditioned on both sides, a vector entry by entry, as each alone."""
     gradient, vector, hvp = trees(3)
@@ -69,6 +70,7 @@ def test_matrices_and_vectors_get_their_own_groups(x64):
         np.testing.assert_allclose(made[name], expected, rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_a_function_chooses_groups_and_more_axes_are_a_matrix(x64):
     chosen = scale_by_psgd(group=lambda a: Diagonal() if a.ndim == 1 else scaw())
     state = chosen.init({"k": jnp.zeros((2, 3, 4)), "b": jnp.zeros(5), "s": jnp.zeros(())})
@@ -84,6 +86,7 @@ def test_fisher_adds_damping_times_a_new_vector_in_each_step(x64):
     np.testing.assert_allclose(jnp.square(state.fits[0][0]), 1 / 0.5, rtol=1e-6)  # P = (δ²)^{-1/2}
 
 
+@pytest.mark.slow
 def test_fisher_whitens(x64):
     """E ggᵀ = diag(s²) gives P → 1/√(s² + δ²)."""
     s = np.array([0.1, 1.0, 5.0])
@@ -120,6 +123,7 @@ def test_clipping_is_of_all_leaves_together(x64):
         np.testing.assert_allclose(b[name], a[name] * 0.1 / norm, rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_with_a_probability_the_fit_moves_in_that_share_of_the_steps(x64):
     update = scale_by_psgd(group=Diagonal(), probability=0.3, seed=1)
     state, moved = update.init(jnp.zeros(2)), 0
@@ -145,6 +149,7 @@ def test_rosenbrock_in_300_steps(x64):
     assert float(found.value) < 1e-12 and int(found.calls.hvp) == 300
 
 
+@pytest.mark.slow
 @EACH
 @pytest.mark.parametrize("curvature", ["newton", "fisher"])
 def test_both_types_on_every_group_lower_a_badly_scaled_loss(x64, name, curvature):

@@ -77,6 +77,7 @@ def rapgrad(x, outer, s, seed, project=lambda v: v, warm=False):
     return centers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", ["free", "ball", "warm"])
 def test_rapgrad_makes_the_centers_of_the_loop(x64, options):
     ball = 0.6 if options == "ball" else None
@@ -118,6 +119,7 @@ def test_the_numbers_are_those_of_the_paper():
     assert eta == pytest.approx(alpha * 1e-3 / (1 - alpha), rel=1e-10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unit", [1.0, 1e-3])
 def test_the_moduli_are_measured_where_they_are_not_given(x64, unit):
     """Of ½(a·x − b)² + 0.4 cos(2 a·x) at 0 and |a| = 1 the one curvature is 1 − 1.6; of the last row 1."""
@@ -164,6 +166,7 @@ def test_an_added_convex_function_is_in_the_value(x64):
     assert float(run.value) == pytest.approx(float(problem.value(run.x)) + 0.2 * np.abs(x).sum(), rel=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch_size", [None, 3])
 def test_a_component_costs_its_share_of_a_gradient(batch_size):
     problem = finite_sum(batch_size=batch_size)
@@ -175,6 +178,7 @@ def test_a_component_costs_its_share_of_a_gradient(batch_size):
     assert float(run.state.calls.cost(problem.prices)) == pytest.approx(3 + 80 / M)
 
 
+@pytest.mark.slow
 def test_the_sample_is_uniform_over_the_centers(x64):
     problem = finite_sum()
     solver = rapgrad_rapdual(problem, mu=MU, smoothness=L, inner_steps=10)
@@ -196,6 +200,7 @@ def test_the_sample_is_uniform_over_the_centers(x64):
     assert np.sum((counts - 100.0) ** 2 / 100) < 16.3  # χ² with 3 degrees of freedom, 1 in 1000
 
 
+@pytest.mark.slow
 def test_points_are_trees_and_single_precision_stays(x32):
     def split_losses(x, batch):
         return losses(jnp.concatenate([x["a"], x["b"][None]]), batch)
@@ -258,6 +263,7 @@ def rapdual(x, xm, outer, s, seed, mu, merged):
     return x, xm
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("merged", [False, True])
 def test_rapdual_makes_the_points_of_the_loop(x64, merged):
     problem, mu, s = coupled(), 0.12, 40
@@ -281,6 +287,7 @@ def test_rapdual_makes_the_points_of_the_loop(x64, merged):
     assert float(run.gradient_norm) == pytest.approx(expected, rel=1e-6)
 
 
+@pytest.mark.slow
 def test_rapdual_meets_the_constraint_at_a_stationary_point(x64):
     problem = coupled()
     run = fl.minimize(problem, problem.start(), rapgrad_rapdual(problem, mu=0.1, smoothness=1.0), steps=80, key=0)
@@ -292,6 +299,7 @@ def test_rapdual_meets_the_constraint_at_a_stationary_point(x64):
     assert np.all(np.where(x == 0, inside, np.abs(slope + np.asarray(BLOCK.gradient(x))) < 1e-5)) and (x != 0).any()
 
 
+@pytest.mark.slow
 def test_an_invertible_matrix_of_the_last_block_is_divided_out(x64):
     matrix = np.eye(N) + 0.3 * _DRAW.normal(size=(N, N))
     problem = coupled(A_last=matrix)
@@ -387,6 +395,7 @@ def test_bad_input_is_refused_with_the_reason(x64, make, message):
         make()
 
 
+@pytest.mark.slow
 def test_numbers_may_be_traced(x64):
     problem = finite_sum()
 

@@ -85,6 +85,7 @@ def test_each_layer_has_the_ends_of_its_block_and_the_edge_has_the_error_of_its_
     np.testing.assert_allclose([found.preconditioned, found.edge], [expected, expected / 2], rtol=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("momentum", "limit"), [(None, 2 / 25), (0.9, 3.8 / 25)])
 def test_the_rate_is_compared_with_the_largest_stable_one(momentum, limit, x64):
     data = list(np.random.default_rng(1).normal(size=(12, 8, 3)))
@@ -94,6 +95,7 @@ def test_the_rate_is_compared_with_the_largest_stable_one(momentum, limit, x64):
     assert found.trace.value == pytest.approx(30)
 
 
+@pytest.mark.slow
 def test_trials_are_steps_of_the_optimizer(x64):
     data, rate = list(np.random.default_rng(1).normal(size=(8, 4, 3))), 0.02
     found = fl.diagnose(wells, np.ones(3), data, optax.sgd(rate), steps=3)
@@ -104,6 +106,7 @@ def test_trials_are_steps_of_the_optimizer(x64):
     assert found.trials["a tenth of the rate"].loss.value == pytest.approx(expected)
 
 
+@pytest.mark.slow
 def test_units_on_their_kink_are_counted():
     """One row in eight has x · w = 0 exactly, and a ReLU there."""
 
@@ -124,6 +127,7 @@ def test_units_on_their_kink_are_counted():
 # ---- verdicts ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("rate", "shift"), [(0.1, 0.0), (0.1, -1e3), (1e20, 0.0)])
 def test_a_rate_that_diverges_is_too_high_whatever_the_batch(rate, shift, tmp_path):
     """The largest stable rate is 2/25. The loss may be negative; it may end as NaN."""
@@ -134,6 +138,7 @@ def test_a_rate_that_diverges_is_too_high_whatever_the_batch(rate, shift, tmp_pa
     write_diagnosis(tmp_path, found)
 
 
+@pytest.mark.slow
 def test_what_the_loss_does_not_use_is_not_dead_and_a_new_network_is_no_saddle():
     """Also: inputs that are always 0, one-hot labels of many classes, and outputs that are equal at first."""
     random = np.random.default_rng(0)
@@ -151,6 +156,7 @@ def test_what_the_loss_does_not_use_is_not_dead_and_a_new_network_is_no_saddle()
     assert found.verdict == "nothing wrong" and {layer.name: layer.dead for layer in found.layers}["unused"] == 0
 
 
+@pytest.mark.slow
 def test_nothing_is_wrong_with_a_sound_training(tmp_path):
     model, state = trained(network(), batches())
     found = fl.diagnose(loss, model, batches(), ADAM, state)
@@ -160,6 +166,7 @@ def test_nothing_is_wrong_with_a_sound_training(tmp_path):
     assert "ten times the rate" in (tmp_path / "report" / "index.html").read_text()
 
 
+@pytest.mark.slow
 def test_units_that_are_copies_are_a_saddle():
     model, _ = trained(network(4), batches())
     first, second, last = model.layers
@@ -176,6 +183,7 @@ def test_units_that_are_copies_are_a_saddle():
     assert found.verdict == "saddle" and found.layers[0].copies == 4
 
 
+@pytest.mark.slow
 def test_tokens_that_no_batch_has_are_no_dead_units_and_a_head_of_zeros_has_no_copies():
     class Words(eqx.Module):
         words: eqx.nn.Embedding
@@ -195,6 +203,7 @@ def test_tokens_that_no_batch_has_are_no_dead_units_and_a_head_of_zeros_has_no_c
     assert "saddle" not in found.verdict and "dead" not in found.verdict
 
 
+@pytest.mark.slow
 def test_a_layer_without_effect_is_named():
     model = eqx.tree_at(lambda m: m.layers[1].bias, network(), jnp.full(16, -50.0))
     model, state = trained(model, batches(), epochs=3)
@@ -206,12 +215,14 @@ def test_a_layer_without_effect_is_named():
     assert "from new weights, after 50 steps" in str(found)
 
 
+@pytest.mark.slow
 def test_one_input_in_other_units_is_named():
     data = batches(DIGITS * np.where(np.arange(64) == 20, 1000, 1).astype(np.float32))
     found = fl.diagnose(loss, network(), data, steps=0)
     assert found.verdict == "badly scaled inputs" and "batch[0][:, 20]" in str(found)
 
 
+@pytest.mark.slow
 def test_a_rate_far_too_low_is_named():
     slow = optax.sgd(1e-5)
     found = fl.diagnose(loss, network(), batches(), slow)
@@ -219,6 +230,7 @@ def test_a_rate_far_too_low_is_named():
     assert found.findings[0].value == pytest.approx(10, rel=0.1)  # the loss is linear in the step
 
 
+@pytest.mark.slow
 def test_a_flax_model_in_training_mode_with_its_own_optimizer():
     from flax import nnx
 
@@ -251,6 +263,7 @@ def _with(data, i, x):
     return [(x, y) if k == i else (a, y) for k, (a, y) in enumerate(data)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changed", "words"),
     [
@@ -280,6 +293,7 @@ def test_what_cannot_be_used_is_refused(changed, words):
         fl.diagnose(**{**given, **changed})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("of", "words"),
     [
@@ -298,11 +312,13 @@ def test_a_loss_that_cannot_be_followed_is_refused(of, words):
         fl.diagnose(of, np.zeros(3, np.float32), data)
 
 
+@pytest.mark.slow
 def test_a_time_limit_keeps_what_is_known():
     found = fl.diagnose(loss, network(), batches(), ADAM, seconds=1e-3)
     assert not found.complete and found.verdict == "interrupted" and found.trace is None
 
 
+@pytest.mark.slow
 def test_a_dead_layer_is_named_with_layers_behind_it_and_one_huge_weight():
     model = eqx.nn.MLP(64, 10, 16, 3, key=jax.random.key(0))
     model = eqx.tree_at(lambda m: m.layers[1].bias, model, jnp.full(16, -50.0).at[0].set(-1e8))

@@ -34,6 +34,7 @@ def test_a_basis_that_is_not_stored_gives_the_same_vectors(monkeypatch, x64):
         np.testing.assert_allclose(v, w, atol=1e-10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1.0, 1e-6])
 def test_the_largest_eigenvalue_where_nearly_all_are_zero(x32, size):
     """As in a large network: a million eigenvalues are 0, some hundreds are small and of both signs, and one is 1."""

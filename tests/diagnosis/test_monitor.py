@@ -42,6 +42,7 @@ def test_it_finds_curvature_and_rate_and_its_page_survives_a_restart(tmp_path, x
     assert "largest stable one" in (tmp_path / "index.html").read_text()
 
 
+@pytest.mark.slow
 def test_noise_over_slope_is_that_of_the_batches(x64):
     monitor, x = fl.Monitor(loss, share=0.99), np.full(3, 10.0)
     while len(monitor.rows) < 400:

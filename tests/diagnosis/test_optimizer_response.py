@@ -19,6 +19,7 @@ def measured(update, steps=300):
     return optimizer_response(update, state, x)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("update", "limit"),
     [
@@ -37,6 +38,7 @@ def test_the_largest_stable_curvature_is_that_of_the_theory(update, limit, x64):
     np.testing.assert_allclose(2 / (found.rates * found.alternating), limit, rtol=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("update", [optax.sgd(RATE, momentum=BETA), optax.sgd(RATE, momentum=BETA, nesterov=True)])
 def test_runs_on_a_quadratic_explode_beyond_it(update, x64):
     found = measured(update)
@@ -50,5 +52,6 @@ def test_runs_on_a_quadratic_explode_beyond_it(update, x64):
         assert (abs(float(x[0])) < 1) == stays
 
 
+@pytest.mark.slow
 def test_sign_descent_is_no_filter(x64):
     assert not measured(optax.lion(RATE)).is_linear

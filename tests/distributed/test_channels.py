@@ -51,23 +51,27 @@ def test_a_lost_payload_is_the_last_one_that_arrived(p):
     assert abs(both - p**2) < 5 * np.sqrt(3 * p**2 * (1 - p**2) / ROUNDS)
 
 
+@pytest.mark.slow
 def test_the_first_payload_always_arrives():
     for key in range(8):
         assert carried(Drops(0.99), numbered(1), NOTHING, key)[0] == 1
 
 
+@pytest.mark.slow
 def test_nothing_is_lost_with_probability_zero():
     for channel in (Drops(0.0), Corrupts(0.0)):
         for arrived, sent in zip(carried(channel, numbered(50), NOTHING), numbered(50), strict=True):
             np.testing.assert_array_equal(arrived, sent)
 
 
+@pytest.mark.slow
 def test_the_key_decides():
     first, again, other = (carried(Drops(0.5), numbered(64), NOTHING, key)[0] for key in (1, 1, 2))
     np.testing.assert_array_equal(first, again)
     assert not np.array_equal(first, other)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("depth", [1, 2, 5])
 def test_a_delay_is_a_shift(depth):
     """Nothing at first, then the payload of `depth` rounds ago, however often the line goes round."""
@@ -94,6 +98,7 @@ def test_a_corrupted_word_has_one_other_bit():
     assert np.all(np.abs(counts - hits / 32) < 5 * np.sqrt(hits / 32))
 
 
+@pytest.mark.slow
 def test_any_array_of_a_payload_may_be_hit():
     """An index, a value, a bit and a number of 16 bits; dtypes stay."""
     rounds = 400
@@ -112,12 +117,14 @@ def test_any_array_of_a_payload_may_be_hit():
     assert abs(hit - 0.5) < 5 * 0.5 / np.sqrt(rounds)
 
 
+@pytest.mark.slow
 def test_a_number_may_become_anything():
     """One of 32 flips of 1.0 gives an infinity: the highest bit of its exponent."""
     arrived = carried(Corrupts(0.99), jnp.ones((2000, 1), jnp.float32), jnp.zeros(1))
     assert np.isinf(arrived).any()
 
 
+@pytest.mark.slow
 def test_stale_reads_see_the_last_models():
     """The line holds the newest first; before the run there was only the first model."""
     reads = StaleReads(3)
@@ -127,6 +134,7 @@ def test_stale_reads_see_the_last_models():
         np.testing.assert_array_equal(line["w"][:, 0], np.maximum(t - np.arange(4), 0))
 
 
+@pytest.mark.slow
 def test_every_age_is_equally_likely():
     reads, line = StaleReads(3), {"w": jnp.arange(4.0)[:, None] * jnp.ones(2)}
     keys = jax.random.split(jax.random.key(0), 4000)

@@ -39,6 +39,7 @@ def largest_of_numpy(sizes, k):
     return np.sort(np.argsort(-sizes, kind="stable")[:k])
 
 
+@pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(bits=st.sampled_from([1, 2, 4, 8, 16]), n=st.integers(1, 200), seed=st.integers(0, 9))
 def test_packed_numbers_come_back(bits, n, seed):
@@ -48,12 +49,14 @@ def test_packed_numbers_come_back(bits, n, seed):
     np.testing.assert_array_equal(unpack(words, bits, n), numbers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n", "k"), [(5, 5), (1000, 1), (1000, 3), (1000, 17), (4099, 10), (4099, 4099)])
 def test_the_largest_are_those_of_a_stable_sort(n, k):
     for values in (vector(n), np.random.default_rng(1).integers(0, 4, n).astype(np.float32), np.zeros(n, np.float32)):
         np.testing.assert_array_equal(largest(jnp.asarray(np.abs(values)), k), largest_of_numpy(np.abs(values), k))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CODECS)
 def test_the_bytes_are_those_of_the_payload(name):
     codec, v = CODECS[name], vector(100)
@@ -69,6 +72,7 @@ def test_how_many_bytes_they_are():
     assert {name: codec.nbytes(1000) for name, codec in CODECS.items()} == expected
 
 
+@pytest.mark.slow
 def test_sparse_codecs_keep_what_they_say():
     v = vector(50)
     arrived = sent(TopK(6), v)[1]
@@ -79,6 +83,7 @@ def test_sparse_codecs_keep_what_they_say():
     assert np.count_nonzero(arrived) == 6 and np.all((arrived == 0) | (arrived == v))
 
 
+@pytest.mark.slow
 def test_random_k_is_uniform():
     """2,000 draws of 3 of 12: each entry 500 times on average, with standard deviation 19."""
     keys = jax.random.split(KEY, 2000)
@@ -87,6 +92,7 @@ def test_random_k_is_uniform():
     assert np.all(np.abs(np.bincount(np.asarray(indices).reshape(-1), minlength=12) - 500) < 5 * 19)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scale", ["l1", "l2", "none"])
 def test_signs_carry_their_scale(scale):
     v = np.array([0.5, -2.0, 0.0, -0.0, 1e-30, -3.0, 4.0], np.float32)
@@ -94,6 +100,7 @@ def test_signs_carry_their_scale(scale):
     np.testing.assert_allclose(sent(Signs(scale), v)[1], size * np.where(v >= 0, 1, -1), rtol=1e-6)
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(values=st.lists(st.floats(-1e3, 1e3, width=32), min_size=8, max_size=8), k=st.integers(1, 8))
 def test_contractions(values, k):
@@ -112,6 +119,7 @@ def test_the_l2_scale_is_no_contraction_for_a_sparse_vector():
     assert np.sum((sent(Signs("l2"), v)[1] - v) ** 2) == pytest.approx(2 * (1 - 1 / 10), rel=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [QSGD(1), QSGD(4), QSGD(1, norm="max"), QSGD(127, norm="max")])
 def test_qsgd_is_unbiased_and_on_its_grid(codec):
     v = vector(12)
@@ -128,6 +136,7 @@ def test_qsgd_is_unbiased_and_on_its_grid(codec):
 SIZES = (30, 7, 63)
 
 
+@pytest.mark.slow
 def test_pieces_have_a_payload_each():
     """Each piece is the codec's own work: the two largest of each, and the ℓ1 scale of each."""
     v = vector(100)
@@ -158,12 +167,14 @@ def test_pieces_draw_for_themselves():
     assert not Split(TopK(3), (50, 50)).random
 
 
+@pytest.mark.slow
 def test_one_piece_is_the_codec_itself():
     v = vector(40)
     for codec in (TopK(3), Signs("l2"), Plain()):
         np.testing.assert_array_equal(sent(Split(codec, [40]), v)[1], sent(codec, v)[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*CODECS, "pieces"])
 @pytest.mark.parametrize("count", [5, 70])
 def test_the_total_is_the_sum_of_what_they_say(name, count):
@@ -179,6 +190,7 @@ def test_the_total_is_the_sum_of_what_they_say(name, count):
     np.testing.assert_allclose(total, expected, atol=count * 1e-7 * max(1.0, np.abs(said).sum(axis=0).max()))
 
 
+@pytest.mark.slow
 def test_votes_and_entries_at_one_place_add_up():
     """Whole numbers, so that nothing is rounded."""
     v = jnp.asarray([[9.0, 1.0, 0.0], [9.0, -1.0, 2.0], [-5.0, -3.0, 4.0]])
@@ -186,11 +198,13 @@ def test_votes_and_entries_at_one_place_add_up():
         np.testing.assert_array_equal(codec.total(jax.vmap(codec.encode)(v), 3), expected)
 
 
+@pytest.mark.slow
 def test_nothing_becomes_nothing():
     for codec in (QSGD(3), QSGD(1, norm="max"), Signs("l1"), Signs("l2"), TopK(2), RandomK(2), Plain()):
         np.testing.assert_array_equal(sent(codec, np.zeros(9, np.float32))[1], np.zeros(9))
 
 
+@pytest.mark.slow
 def test_precision_and_compilation(x64):
     v = vector(40).astype(np.float64)
     for codec in CODECS.values():
@@ -201,6 +215,7 @@ def test_precision_and_compilation(x64):
             assert arrived.dtype == np.float64
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "words"),
     [

@@ -39,6 +39,7 @@ def test_the_iterates_without_noise_which_end_with_the_budget(restart, clip, x64
     assert run.status.ending is Ending.BUDGET and run.steps == 11
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("noise_by", ["server", "clients"])
 @pytest.mark.parametrize("absent", [-1, 2])
 def test_the_noise_fits_the_rows_of_those_who_replied(noise_by, absent):
@@ -81,6 +82,7 @@ def test_the_budget_is_spread_over_the_rounds_of_train():
     assert solver.spent(15) < solver.spent(30) == solver.spent(99) == pytest.approx(1.56, abs=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"epsilon": 0}, {"delta": 1}, {"restart": 0}, {"sampled": 0.1, "local_steps": 2}])
 def test_bad_input(options):
     with pytest.raises(InputError, match=f"^{next(iter(options))}:"):

@@ -1,12 +1,14 @@
 """EXTRA against the recursion of its paper."""
 
 import numpy as np
+import pytest
 
 from conformance.cases.least_squares_clients import MINIMUM, START, clients, gradients
 from fallline import minimize
 from fallline.distributed.extra import extra
 
 
+@pytest.mark.slow
 def test_the_iterates_and_their_limit(x64):
     W = np.array([[2, 1, 0, 0], [1, 1, 1, 0], [0, 1, 1, 1], [0, 0, 1, 2]]) / 3
     old = np.tile(START, (4, 1))

@@ -41,6 +41,7 @@ def sent(codec, v):
     return np.asarray(arrived), np.asarray(memories)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CODECS)
 def test_what_is_sent_and_what_is_kept_are_what_came_in(name, dtype):
     """Σ sent + memory = Σ v after every round; a round adds, subtracts and sums once, each with an error of ε/2."""
@@ -82,6 +83,7 @@ def test_nothing_is_kept_where_everything_is_sent():
     np.testing.assert_array_equal(memories, np.zeros_like(v))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "contraction"), [("top-k", 4 / N), ("l1", None)])
 def test_the_memory_stays_bounded(name, contraction):
     """‖e_t‖² ≤ 4 (1 − δ)/δ² G² for a δ-contraction and ‖v‖ ≤ G (Karimireddy et al. 2019, Lemma 3).
@@ -95,6 +97,7 @@ def test_the_memory_stays_bounded(name, contraction):
     assert np.all(np.sum(memories**2, axis=1) <= bound)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["top-k", "l1", "l2"])
 def test_a_constant_step_size_stands_before_or_behind(name):
     """A power of two changes no bit but the exponent."""
@@ -105,6 +108,7 @@ def test_a_constant_step_size_stands_before_or_behind(name):
     np.testing.assert_array_equal(kept, memories * np.float32(0.25))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("narrow", [jnp.bfloat16, jnp.float16])
 def test_the_memory_is_never_narrow(narrow):
     """Messages of 16 bits: what is kept of them is not rounded to 16 bits."""

@@ -78,6 +78,7 @@ def averaged(xs):
     return weights @ xs[:-1] / weights.sum()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("codec", "choose"), [(TopK, top), (RandomK, at_random)])
 @pytest.mark.parametrize("workers", [1, WORKERS])
 def test_it_is_the_algorithm_of_the_paper(x64, codec, choose, workers):
@@ -96,6 +97,7 @@ def test_late_reads_are_the_algorithm_with_delays(x64):
     assert not np.allclose(xs[-1], by_hand(top, 2, WORKERS)[0][-1])
 
 
+@pytest.mark.slow
 def test_what_is_not_in_the_point_is_in_the_memories(x64):
     """x_t − Σ m_t = x_0 − Σ η_s ∇f_i(x_s), whatever is sent."""
     for codec, choose, workers in ((TopK, top, 1), (RandomK, at_random, WORKERS)):
@@ -106,6 +108,7 @@ def test_what_is_not_in_the_point_is_in_the_memories(x64):
         np.testing.assert_allclose(state.x - remembered, START - asked, rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_with_all_coordinates_it_is_plain_descent(x64):
     solution = run(mem_sgd(TopK(D), **settings()))
     plain = Round(
@@ -132,6 +135,7 @@ def test_an_index_and_a_number_are_sent(x64):
     assert (account.up, account.dense) == (24, 48)
 
 
+@pytest.mark.slow
 def test_it_converges_where_the_same_without_memory_does_not(x64):
     """The minimizer by linear algebra; without memory top-1 never sends what is small."""
     a, b = FEATURES[0] * [4, 1, 1, 1, 1, 1], TARGETS[0]
@@ -146,6 +150,7 @@ def test_it_converges_where_the_same_without_memory_does_not(x64):
     assert errors[0] < 0.02 * np.linalg.norm(best) < 0.2 * np.linalg.norm(best) < errors[1]
 
 
+@pytest.mark.slow
 @pytest.mark.optimized
 def test_fewer_than_one_coordinate_a_round(x64):
     """One coordinate with probability k: the identity holds, and so does the share of rounds that send."""
@@ -164,6 +169,7 @@ def test_fewer_than_one_coordinate_a_round(x64):
     assert np.linalg.norm(run.x - best) < 0.5 * np.linalg.norm(START - best)
 
 
+@pytest.mark.slow
 def test_a_step_size_in_place_of_the_theorys(x64):
     """With all coordinates it is gradient descent, here on one example."""
     shards = Sharded(ridge, (FEATURES[:1, :1], TARGETS[:1, :1]))
@@ -174,6 +180,7 @@ def test_a_step_size_in_place_of_the_theorys(x64):
     np.testing.assert_allclose(found, x, rtol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("codec", "shift", "least"),
     [(TopK(1), 5.9, 6), (TopK(2), 2.9, 3), (RandomK(0.5), 11.0, 12), (RandomK(density=0.5), 1.0, 2)],

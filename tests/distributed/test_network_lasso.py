@@ -35,6 +35,7 @@ def fitted(kind, parts):
     return np.append(model.coef_, model.intercept_) / (0.33 if kind == "one-class" else 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "features"), [("squared", 3), ("logistic", 3), ("hinge", 3), ("one-class", 15)])
 def test_the_path_goes_from_the_separate_models_to_the_pooled_one(kind, features, x64):
     draw, loss = np.random.default_rng(0), linear_loss(kind, ridge=1.0, outliers=0.33)

@@ -11,6 +11,7 @@ from fallline.distributed import privacy
 from fallline.distributed.privacy import Releases, calibrate, clipped_gradient, epsilon_of
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("minus", [None, np.ones(3)])
 def test_each_example_is_clipped_alone_and_one_with_nan_counts_as_zero(minus, x64, monkeypatch):
     monkeypatch.setattr(privacy, "_AT_ONCE", 1)  # three turns, the last one not full
@@ -37,6 +38,7 @@ def test_sampled_releases_have_the_figures_of_the_package_dp_accounting():
     assert found == pytest.approx([7.395484, 0.594861], abs=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sampled", [1.0, 0.02])
 def test_the_calibrated_noise_is_the_least_that_is_enough(sampled):
     z = calibrate(lambda z: [Releases(z, 100, sampled)], 1.0)

@@ -34,6 +34,7 @@ def namespaces():
     return subprocess.run(["unshare", "-rnu", "true"], capture_output=True, check=False).returncode == 0
 
 
+@pytest.mark.slow
 def test_transport_stays_on_the_loopback_interface_and_its_account_is_what_the_operating_system_counts(namespaces):
     listening, connected, *counted = run("transport.py", 2, alone=namespaces)[0]
     if namespaces:  # else others on this machine listen too
@@ -45,6 +46,7 @@ def test_transport_stays_on_the_loopback_interface_and_its_account_is_what_the_o
         assert 1.0 <= float(ratio) <= 1.02, (exchange, ratio)
 
 
+@pytest.mark.slow
 def test_five_methods_simulated_and_in_two_and_four_processes_give_the_same_bits():
     alone = subprocess.run(
         [sys.executable, str(SCRIPTS / "five_methods.py")], capture_output=True, text=True, check=True

@@ -119,6 +119,7 @@ def test_a_delay_moves_by_old_gradients(x64):
     np.testing.assert_allclose(solution.x, points[-1], rtol=1e-11)
 
 
+@pytest.mark.slow
 def test_stale_models_are_of_the_last_rounds(x64):
     """A round's step is the mean of gradients at one of the last three models, for each worker."""
     solver = Round(Gradient(), Plain(), Mean(), None, SGD, reads=StaleReads(2))
@@ -185,6 +186,7 @@ def size_of(codec, n):
     return sum(np.asarray(leaf).nbytes for leaf in jax.tree.leaves(payload))
 
 
+@pytest.mark.slow
 @settings(
     max_examples=7, deadline=None, derandomize=True, phases=[Phase.generate], suppress_health_check=list(HealthCheck)
 )
@@ -229,6 +231,7 @@ def assert_conserved(solver, solution):
     np.testing.assert_allclose(solution.x - RATE * kept, expected, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("codec", "downlink", "options"),
     [
@@ -248,6 +251,7 @@ def test_what_is_not_sent_is_kept(codec, downlink, options):
 # --- what is compiled ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [
@@ -351,18 +355,21 @@ def test_what_does_not_fit_the_problem_is_refused_before_anything_compiles(make,
     assert compilations == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("uplink", [Signs("none"), ErrorFeedback(Signs("none")), Split(Signs("none"), (3, 4))])
 def test_a_delay_needs_a_word_for_nothing(uplink):
     with pytest.raises(InputError, match="channel: got Delays; expected an uplink that can send zeros"):
         run(of(uplink=uplink, channel=Delays(1)), 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("uplink", [TopK(6), Split(QSGD(1), (3, 4)), Signs(), RandomK(5)])
 def test_codecs_that_have_one_may_be_delayed(uplink):
     """Whatever their k and sizes are."""
     of(uplink=uplink, channel=Delays(1)).check(problem(), jnp.asarray(START, jnp.float32))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [

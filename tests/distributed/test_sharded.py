@@ -36,6 +36,7 @@ def problem(**options):
     return Sharded(cubes, (A, B), **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exact", [False, True])
 @pytest.mark.parametrize("laid_out", [False, True])
 def test_oracles_in_closed_form(exact, laid_out, x64):
@@ -55,6 +56,7 @@ def test_oracles_in_closed_form(exact, laid_out, x64):
     np.testing.assert_allclose(product, ours[2], rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_what_one_worker_is_asked(x64):
     value, gradient = problem().ask(jnp.asarray(X), (jnp.asarray(A[1]), jnp.asarray(B[1])), None)
     r = A[1] @ X - B[1]
@@ -62,6 +64,7 @@ def test_what_one_worker_is_asked(x64):
     np.testing.assert_allclose(gradient, A[1].T @ r**2 / 2 / EACH, rtol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exact", [False, True])
 def test_a_minibatch_is_drawn_by_each_worker_for_itself(exact, x64):
     """The rows that `fold_in(key, worker)` draws, with NumPy's gradient of them."""
@@ -77,6 +80,7 @@ def test_a_minibatch_is_drawn_by_each_worker_for_itself(exact, x64):
     np.testing.assert_allclose(gradient, np.mean([e[1] for e in expected], axis=0), rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_minibatches_are_unbiased(x64):
     """The mean of 4,000 gradients, within five of its standard errors."""
     sharded = problem(batch_size=1)
@@ -85,6 +89,7 @@ def test_minibatches_are_unbiased(x64):
     assert np.all(np.abs(drawn.mean(0) - closed(X, V)[1]) < 5 * drawn.std(0) / np.sqrt(4000))
 
 
+@pytest.mark.slow
 def test_a_pytree_of_mixed_leaves(x64):
     """The gradient of every leaf, against that of all of them as one vector."""
 
@@ -98,6 +103,7 @@ def test_a_pytree_of_mixed_leaves(x64):
     np.testing.assert_allclose(gradient["b"], closed(X, V)[1][4], rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_complex_points(x64):
     """f = mean |a·z − b|²: the steepest ascent is 2 mean conj(a) (a·z − b)."""
     a, b = A + 1j * A[::-1], B - 0.5j * B
@@ -141,6 +147,7 @@ def test_a_model_is_a_point(laid_out, x64):
     np.testing.assert_array_equal(solution.x.order, order)
 
 
+@pytest.mark.slow
 def test_any_solver_takes_it(x64):
     """A method for one machine: least squares to the end, which NumPy knows."""
     sharded = Sharded(lambda x, batch: (batch[0] @ x - batch[1]) ** 2 / 2, (A, B), lower_bound=0.0)
@@ -224,6 +231,7 @@ def sgd_round():
     return Round(Gradient(), Plain(), Mean(), None, Step(optax.sgd, learning_rate=0.1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("loss", "words"),
     [

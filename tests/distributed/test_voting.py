@@ -10,6 +10,7 @@ from fallline.distributed.codecs import pack, unpack
 from fallline.distributed.voting import majority
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("voters", [1, 2, 3, 4, 5, 7, 8, 9, 16, 31, 32, 100])
 def test_the_majority_is_that_of_a_count(voters):
     bits = np.random.default_rng(voters).integers(0, 2, (voters, 1000)).astype(np.uint32)

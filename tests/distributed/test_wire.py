@@ -42,12 +42,14 @@ def comes_back(arrays):
         assert bits(a) == bits(b)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", NARROW)
 def test_every_number_comes_back_bit_by_bit(dtype):
     """Of every shape at once: what fills the last word of one array is no part of the next."""
     comes_back([random_bits(dtype, shape, seed) for seed, shape in enumerate(SHAPES)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["int64", "uint64", "float64"])
 def test_wide_numbers_come_back_bit_by_bit(dtype, x64):
     comes_back([random_bits(dtype, shape, seed) for seed, shape in enumerate(SHAPES)])
@@ -59,10 +61,12 @@ def test_special_numbers():
     comes_back([numbers, numbers.astype(np.float16), numbers.astype(jnp.bfloat16)])
 
 
+@pytest.mark.slow
 def test_mixed_payloads(x64):
     comes_back([random_bits(dtype, (5,), seed) for seed, dtype in enumerate([*NARROW, "float64", "bool"])])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "codec", [Signs(), Signs("none"), TopK(3), QSGD(4), Split(RandomK(1), (4, 9))], ids=lambda c: type(c).__name__
 )

@@ -206,6 +206,7 @@ def found():
     return json.loads(done.stdout)
 
 
+@pytest.mark.slow
 def test_the_bits_do_not_depend_on_the_devices(found):
     """Point, memories, server, what is under way and history, after 7 rounds; `local` is in bfloat16."""
     ends = {name: set(end["digests"]) for name, end in found["ends"].items()}
@@ -257,6 +258,7 @@ def test_each_is_a_loop(exact):
     np.testing.assert_array_equal(result[1], [0, 1, 2])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 3, 64, 65, 100])
 def test_sums_are_taken_in_order(count):
     """The float32 sum of NumPy, one after another, to the bit; and the mean of it."""
@@ -278,6 +280,7 @@ def test_simulated_nothing_moves():
     assert (workers.devices, workers.local) == (1, 3)
 
 
+@pytest.mark.slow
 def test_a_mesh_of_one_device_is_a_simulation():
     """The whole machinery of collectives, and no bit differs."""
     squeezed = Round(Gradient(), ErrorFeedback(Signs("l2")), Mean(), ErrorFeedback(Signs("l2")), SGD)

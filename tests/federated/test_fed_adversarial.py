@@ -23,6 +23,7 @@ def test_any_adversary_meets_the_current_local_model(regressions):
     assert_allclose(fit.x, regressions.averaged(direction, 4, 10), atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("radius", "worst"), [(0.0, [0.9, 0.5]), (0.2, [1.0, 0.3])])
 def test_the_default_adversary_goes_to_the_corner_of_ball_and_box(radius, worst):
     method = fed_adversarial(0.1, radius, box=(0, 1), local_steps=1)
@@ -34,6 +35,7 @@ def product(x, rows):
     return rows @ x
 
 
+@pytest.mark.slow
 def test_whole_numbers_cannot_be_attacked():
     with pytest.raises(InputError, match="floating inputs"):
         train(product, np.ones(2), [np.ones((3, 2), int)], fed_adversarial())

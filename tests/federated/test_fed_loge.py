@@ -40,6 +40,7 @@ def test_three_heads_and_both_alignments(x64):
     assert fit.losses[1] == pytest.approx(float(np.mean(loss(personal, clients[1]))))
 
 
+@pytest.mark.slow
 def test_the_fixed_head_begins_as_a_simplex_and_keeps_its_zeros():
     simplex = np.asarray(sparse_classifier(16, 4, 0.0, steps=0))
     assert_allclose(simplex.T @ simplex, 4 / 3 * (np.eye(4) - 1 / 4), atol=1e-6)
@@ -47,6 +48,7 @@ def test_the_fixed_head_begins_as_a_simplex_and_keeps_its_zeros():
     assert np.count_nonzero(sparse, axis=0).tolist() == [2] * 4
 
 
+@pytest.mark.slow
 def test_a_model_that_is_no_classifier_is_refused(regressions):
     with pytest.raises(InputError, match="x0: got a last layer without a bias"):
         regressions.train(fed_loge(), 1)

@@ -23,6 +23,7 @@ def test_rounds_with_fixed_directions_and_momentum(regressions):
     assert float(fit.state.bytes_up) == 10 * 2 * 8
 
 
+@pytest.mark.slow
 def test_new_directions_in_blocks_have_no_bias():
     method = ferret(1e-3, 20, server_step_size=1.0, blockwise=True, local_steps=1)
     start, slope = {"a": np.zeros(2), "b": np.zeros(3)}, np.array([[3.0, 4.0, 1.0, 0.0, 0.0]])
@@ -32,6 +33,7 @@ def test_new_directions_in_blocks_have_no_bias():
     assert np.linalg.norm(fit.x["b"] + slope[0, 2:]) < 3 * np.sqrt(relative_error(3, 4) / 1000)
 
 
+@pytest.mark.slow
 def test_the_law_has_the_kurtosis_of_the_entries():
     assert relative_error(4, 1) == pytest.approx(4 + truncnorm.stats(-0.5, 0.5, moments="k") + 3 - 2)
     assert relative_error(10**9, 1) - 10**9 == pytest.approx(-0.2, abs=1e-5)

@@ -19,6 +19,7 @@ def loss(model, images):
     return jnp.sum((outputs(model, images) - 1) ** 2, axis=1)
 
 
+@pytest.mark.slow
 def test_old_outputs_stay_through_a_convolution_a_dense_layer_and_their_biases(x64):
     key, draw = jax.random.key(0), np.random.default_rng(0)
     model = eqx.nn.Conv2d(2, 3, 3, key=key), eqx.nn.Linear(12, 2, key=key), jnp.ones(2)

@@ -1,10 +1,12 @@
 """Products of random features against the kernel."""
 
 import numpy as np
+import pytest
 
 from fallline.federated.fourier import fourier_features
 
 
+@pytest.mark.slow
 def test_the_products_are_the_gaussian_kernel():
     points = np.random.default_rng(0).normal(size=(5, 3)).astype(np.float32)
     features = np.asarray(fourier_features(3, 40_000, 2.0)(points))

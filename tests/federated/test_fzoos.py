@@ -44,6 +44,7 @@ def hidden(x, rows):
     return jax.lax.stop_gradient(jnp.where(inside, jnp.sum((x - rows) ** 2, axis=1), jnp.nan))
 
 
+@pytest.mark.slow
 def test_it_finds_the_optimum_in_a_box_from_values_in_32_bits():
     clients = [np.array([[0.2, 0.5, 1.5]]), np.array([[0.4, 0.7, 1.5]])]
     method = fzoos(box=(0, 1), features=100, nearest=30)
@@ -53,6 +54,7 @@ def test_it_finds_the_optimum_in_a_box_from_values_in_32_bits():
     assert np.isfinite(fit.state.clients.queries.values).all()
 
 
+@pytest.mark.slow
 def test_fed_zo_with_all_directions_is_fed_avg(regressions):
     fit = regressions.train(fed_zo(0.1, radius=1e-7, optimizer=optax.sgd), 3)
     assert_allclose(fit.x, regressions.averaged(lambda i, y, x, k: regressions.gradient(i, y), 3, 10), atol=1e-5)

@@ -10,12 +10,14 @@ from fallline import InputError
 from fallline.federated import fed_avg, fed_nova, fed_prox, scaffold, train
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pull", [0.0, 2.0])
 def test_fed_prox_and_without_its_pull_fed_avg(regressions, pull):
     expected = regressions.averaged(lambda i, y, x, k: regressions.gradient(i, y) + pull * (y - x), 20, 3)
     assert_allclose(regressions.train(fed_prox(0.1, pull, local_steps=3), 20).x, expected, atol=1e-13)
 
 
+@pytest.mark.slow
 def test_another_optimizer_starts_anew_in_each_round_and_schedules_count_rounds(regressions):
     method = fed_avg(lambda t: 0.1 / (1 + t), local_steps=1, optimizer=optax.adam, server_step_size=0.5)
     x = regressions.start
@@ -30,6 +32,7 @@ def test_scaffold_finds_the_pooled_optimum_with_absent_clients(regressions):
     assert_allclose(fit.state.clients, [regressions.gradient(i, regressions.optimum) for i in range(3)], atol=1e-9)
 
 
+@pytest.mark.slow
 def test_fed_nova_gives_more_steps_no_more_weight():
     clients = [np.full(2, 3.0), np.full(8, -1.0)]  # constant slopes; 1 and 4 steps
     fit = train(lambda x, rows: x * rows, 0.0, clients, fed_nova(0.1), rounds=1, batch_size=2, held_out=0)
@@ -37,6 +40,7 @@ def test_fed_nova_gives_more_steps_no_more_weight():
     assert fit.calls.local_gradient == 5
 
 
+@pytest.mark.slow
 def test_what_cannot_work_is_refused_by_name(regressions):
     with pytest.raises(InputError, match="sampled: got 4; expected at most the number of clients, 3"):
         regressions.train(fed_avg(sampled=4), 1)

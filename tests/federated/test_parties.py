@@ -59,6 +59,7 @@ def run(agreements, on_the_way=lambda node, asked, reply: reply):
     return Server(agreements[0], range(len(agreements)), post, said.append).train(lambda *_: None), models, said
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
 def test_every_method_with_a_server_ends_where_its_simulation_does(name, x64):
     real, models, _ = run([agreement(METHODS[name]())] * 3)
@@ -67,6 +68,7 @@ def test_every_method_with_a_server_ends_where_its_simulation_does(name, x64):
     jax.tree.map(lambda a, b: assert_allclose(a, b, atol=1e-7), (found, models[2]), (expected, simulated.model(2)))
 
 
+@pytest.mark.slow
 def test_replies_that_are_lost_or_spoiled_count_on_neither_side(x64):
     def first_reply(change):
         return lambda node, asked, reply: change(reply) if (node, asked.get("round")) == (1, 0) else reply

@@ -13,6 +13,7 @@ from fallline.federated import Clients, fed_avg, train
 from fallline.federated.clients import hold_out
 
 
+@pytest.mark.slow
 def test_the_losses_are_those_of_rows_that_were_not_trained_on(regressions):
     fit = regressions.train(fed_avg(0.3, local_steps=1), 400, held_out=0.2)
     training, testing = zip(*(hold_out(own, 0.2, i) for i, own in enumerate(regressions.clients)), strict=True)
@@ -34,6 +35,7 @@ def means(clients, step_size=1.0):
 CLIENTS = [np.full(n, n**2.0) for n in range(1, 12)]  # more than are simulated at once
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bad", [np.nan, -1.0])
 def test_a_client_with_nan_in_its_data_or_its_reply_is_left_out_and_named(bad):
     with pytest.warns(UserWarning, match=r"client 10 \(3 times\)"):
@@ -55,11 +57,13 @@ def test_a_method_without_weights_refuses_them_and_nan():
         train(root, 0.0, [np.ones(3), np.full(3, np.nan)], double_squeeze(0.1))
 
 
+@pytest.mark.slow
 def test_without_a_server_nan_in_the_first_round_gives_back_the_start():
     fit = train(root, 0.5, [np.ones(3), np.ones(3), -np.ones(3)], double_squeeze(0.1))
     assert fit.status.ending is Ending.DIVERGED and fit.x == 0.5
 
 
+@pytest.mark.slow
 def test_memory_does_not_grow_with_the_number_of_clients():
     def used(count):
         problem, key = Clients(lambda x, rows: rows * (x @ x), [np.ones(1)] * count), jax.random.key(0)
@@ -70,6 +74,7 @@ def test_memory_does_not_grow_with_the_number_of_clients():
     assert used(2000) < 1.05 * used(20) < 40e6
 
 
+@pytest.mark.slow
 def test_a_bad_client_that_is_sampled_again_and_again_does_not_end_the_run():
     with pytest.warns(UserWarning, match="client 1"):
         fit = train(root, 0.0, [np.full(9, 4.0), np.full(3, -1.0)], fed_avg(sampled=1))
@@ -77,6 +82,7 @@ def test_a_bad_client_that_is_sampled_again_and_again_does_not_end_the_run():
     assert "no rows to test on: client 1" in str(fit)
 
 
+@pytest.mark.slow
 def test_a_callback_gets_the_whole_model(monkeypatch):
     monkeypatch.setattr("fallline.core.pacing.CHUNK_SECONDS", 1e-9)
     model, seen = eqx.nn.MLP("scalar", "scalar", 2, 1, key=jax.random.key(0)), []
@@ -84,6 +90,7 @@ def test_a_callback_gets_the_whole_model(monkeypatch):
     assert seen[0].activation is model.activation
 
 
+@pytest.mark.slow
 def test_success_rests_on_the_final_model(regressions):
     perfect, early = (regressions.train(fed_avg(0.3, local_steps=1), rounds) for rounds in (400, 1))
     assert perfect.success and perfect.status.ending is Ending.STEP_LIMIT and not perfect.warnings

@@ -31,6 +31,7 @@ def test_at_the_true_ratio_each_loss_is_its_divergence(name):
         assert all(inference.adversarial_loss(c * q, c * p, name) < EXACT[name] for c in (0.9, 1.1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unit", [1e-6, 1e6])
 def test_a_known_ratio_from_samples_of_unequal_size(unit):
     ratio = inference.log_ratio(unit * (X + 1), unit * Y[:8000], "quadratic")
@@ -39,6 +40,7 @@ def test_a_known_ratio_from_samples_of_unequal_size(unit):
     assert ratio.accuracy == pytest.approx(norm.cdf(0.5), abs=0.02)
 
 
+@pytest.mark.slow
 def test_disjoint_samples_are_warned_of():
     with pytest.warns(UserWarning, match="hardly overlap"):
         inference.log_ratio(X + 20, Y[:8000], "quadratic")
@@ -118,6 +120,7 @@ def test_a_steep_ratio_is_reached_or_said_to_be_too_flat():
         inference.log_ratio(X + 3, Y[:8000], "quadratic", learning_rate=0.005)
 
 
+@pytest.mark.slow
 def test_an_outlier_is_warned_of():
     with pytest.warns(UserWarning, match="outliers in column 0"):
         inference.log_ratio(np.append(X[1:], np.float32(99_999)), Y[:8000], "quadratic")

@@ -37,6 +37,7 @@ def test_steps_total_and_paths_are_those_of_a_plain_simulation():
         assert np.mean(drawn.sum(1) < found.total().ppf(0.9)) == pytest.approx(0.9, abs=0.005)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("unit", "offset"), [(1e-9, 0), (1e9, 0), (1, 1e9)])
 def test_units(unit, offset):
     ends = np.array(forecast(unit * NILE + offset, 2).interval())
@@ -50,6 +51,7 @@ def test_a_backtest_counts_what_the_t_interval_holds():
     assert found.forecasts == 85 and abs(round(85 * found.held[0]) - held) <= 1
 
 
+@pytest.mark.slow
 def test_the_bootstrap_corrects_the_bias_that_kendall_found():
     y = signal.lfilter([1], [1, -0.6], NOISE[:60])
     responses, phi = forecast(y, 2, bootstrap=True, draws=3000)._futures.responses, least_squares(y).params[1]

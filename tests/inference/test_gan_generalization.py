@@ -28,6 +28,7 @@ def test_pairs_are_counted_in_any_units_and_duplicates_of_real_data_do_no_harm(u
     assert np.all(found.closest[:, 0] // 5 == found.closest[:, 1] // 5)
 
 
+@pytest.mark.slow
 def test_intervals_hold_for_unequal_probabilities():
     rng, p = np.random.default_rng(0), 1 / np.arange(1, 201)
     p /= p.sum()
@@ -129,6 +130,7 @@ def test_tables_in_another_order_or_beyond_32_bits():
         inference.critic_distance(1e9 + table, 1e9 + table, np.abs)
 
 
+@pytest.mark.slow
 def test_a_collapsed_column_in_small_units_is_seen():
     found = inference.critic_distance(X * np.float32([1e4, 0]), Y * np.float32([1e4, 1]), "mixture")
     assert found.value > 5 * found.error

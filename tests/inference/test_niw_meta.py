@@ -117,6 +117,7 @@ def test_sgld_learns_the_law_of_a_stream_of_tasks_and_warns_if_it_diverges(x32):
     assert np.isfinite(lost.spread) and not compiled
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["diagonal", "full"])
 def test_a_new_task_gets_the_best_gaussian_of_its_form(form, x32):
     model = eqx.nn.Linear(2, 1, use_bias=False, key=jax.random.key(0))

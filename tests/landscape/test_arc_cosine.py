@@ -8,6 +8,7 @@ import pytest
 from fallline.landscape.arc_cosine import arc_cosine_kernel
 
 
+@pytest.mark.slow
 def test_the_kernels_are_averages_over_random_units(x64):
     rng = np.random.default_rng(0)
     x, y, w = rng.standard_normal((3, 4)), rng.standard_normal((2, 4)), rng.standard_normal((400_000, 4))
@@ -16,6 +17,7 @@ def test_the_kernels_are_averages_over_random_units(x64):
         assert np.asarray(arc_cosine_kernel(x, y, order)) == pytest.approx(left @ right.T / len(w), abs=1e-2)
 
 
+@pytest.mark.slow
 def test_parallel_opposite_and_zero_rows(x64):
     x = jnp.array([[2.0, 0.0], [-1.0, 0.0], [0.0, 0.0]])
     assert np.asarray(arc_cosine_kernel(x, x, 0)) == pytest.approx(np.diag([0.5, 0.5, 0.0]))

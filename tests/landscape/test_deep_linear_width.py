@@ -92,6 +92,7 @@ def test_value_and_gradient_are_those_of_the_formula(depth, dtype):
     np.testing.assert_allclose(end_to_end(x), scale(wide) * product(wide, D_IN), rtol=0, atol=rtol)
 
 
+@pytest.mark.slow
 def test_gradient_is_the_derivative(x64):
     x, problem, h = weights(4, 4), DeepLinear(X, NOISY), 1e-6
     direction = [RNG.standard_normal(w.shape) for w in x]
@@ -108,6 +109,7 @@ def test_the_lower_bound_is_that_of_least_squares(inputs, dtype):
     np.testing.assert_allclose(found, expected, rtol=100 * np.finfo(dtype).eps)
 
 
+@pytest.mark.slow
 def test_any_solver_reaches_the_global_minimum(x64):
     problem = DeepLinear(FLAT, NOISY)
     solution = fl.minimize(problem, weights(3, 2), fl.optimizer(optax.adam, learning_rate=0.03), steps=3000)
@@ -116,6 +118,7 @@ def test_any_solver_reaches_the_global_minimum(x64):
     assert fl.certify(problem, solution.x).verdict is fl.Verdict.GLOBAL_MINIMUM
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("depth", [16, 34])
 def test_nothing_overflows_in_float32(depth, x32):
     """At depth 34 the plain product does; at 16 its square is within 2⁸ of the largest number."""
@@ -134,6 +137,7 @@ def test_nothing_overflows_in_float32(depth, x32):
 # ---- the start ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_start_is_standard_normal_and_has_the_layers_of_the_network(x64):
     x = initial_weights(7, D_IN, 200, 3, D_OUT)
     assert [w.shape for w in x] == [(200, D_IN), (200, 200), (D_OUT, 200)]
@@ -147,6 +151,7 @@ def test_the_start_is_standard_normal_and_has_the_layers_of_the_network(x64):
     assert all(np.array_equal(a, b) for a, b in zip(x, again, strict=True))
 
 
+@pytest.mark.slow
 def test_the_first_loss_has_one_mean_at_every_width(x64):
     """E ℓ(0) = ½ (‖X‖² + ‖Y‖²): an entry of U has variance 1/d_out. Within five standard errors, each of 5% at most."""
     problem, exact = DeepLinear(X, Y), 0.5 * (np.sum(X**2) + np.sum(Y**2))
@@ -193,6 +198,7 @@ def test_required_width_by_hand(arguments, expected):
     assert required_width(**arguments) == pytest.approx(expected)
 
 
+@pytest.mark.slow
 def test_a_step_above_the_rule_warns():
     eta = step_size(DIAGONAL, 5, 2)
     with pytest.warns(UserWarning, match=r"step_size: .* is 1\.5 times the theorem's"):
@@ -204,6 +210,7 @@ def test_a_step_above_the_rule_warns():
 # ---- the sweep ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("inputs", "targets"), [(X, Y), (FLAT, NOISY)], ids=["realizable", "rank 2 with noise"])
 def test_the_losses_are_those_of_a_loop_by_hand(inputs, targets, x64):
     found = deep_linear_width(inputs, targets, depths=[1, 3], widths=[2, 40], seeds=[0, 3], steps=40)
@@ -229,6 +236,7 @@ def test_the_losses_are_those_of_a_loop_by_hand(inputs, targets, x64):
     assert found.violations[0].sum() == 0
 
 
+@pytest.mark.slow
 def test_at_depth_one_every_direction_has_its_own_factor(x64):
     """E(t) = E(0) (I − η X Xᵀ / d_out)ᵗ exactly, with X Xᵀ diagonal; in the end the slowest is alone."""
     phi = RNG.standard_normal((D_OUT, D_IN))
@@ -260,6 +268,7 @@ def test_a_run_that_diverges_is_infinite_from_there(x64):
     assert found.violations[0, 0, :, -1].all() and found.success()[0, 0] == 0
 
 
+@pytest.mark.slow
 def test_a_run_that_stands_still_keeps_its_last_loss(x32):
     """Once no bit changes the run ends; the rest of the row is where it stands."""
     found = deep_linear_width(X.astype("f4"), NOISY.astype("f4"), depths=[1], widths=[1], seeds=[0, 1], steps=20_000)
@@ -338,6 +347,7 @@ def test_a_grid_that_cannot_be_run_is_refused(changes, message, x64):
     assert str(raised.value).startswith(message)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("inputs", "targets", "message"),
     [

@@ -45,6 +45,7 @@ def test_the_kernel_is_the_limit_of_many_units():
     assert kernel_limit(INPUTS) == pytest.approx(np.linalg.eigvalsh(gram)[0], rel=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("d", [1, 2, 3, 10])
 def test_the_discrepancy_is_the_distance_from_uniform_directions(x64, d):
     # E over random directions by sampling; on a circle a regular polygon is as uniform as n directions can be.
@@ -66,6 +67,7 @@ def test_spread_units_keep_their_norms_and_beat_random_ones():
     )
 
 
+@pytest.mark.slow
 def test_the_transformation_adds_the_gradient_of_the_penalty(x64):
     params = {"w": jnp.asarray(UNITS), "other": jnp.ones(2)}
     update = optax.chain(diversify(strength=0.3, where=lambda x: x["w"]), optax.sgd(1.0))
@@ -88,6 +90,7 @@ def test_bad_input():
         diversify(strength=0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("function", "shape", "message"),
     [

@@ -11,6 +11,7 @@ from fallline.landscape.local_minima_search import _gradient, _value
 RNG = np.random.default_rng(0)
 
 
+@pytest.mark.slow
 def test_value_and_gradient_are_those_of_the_population_loss(x64):
     weights, inputs = RNG.standard_normal((3, 4)) / 2, RNG.standard_normal((400_000, 4))
     residual = np.maximum(inputs @ weights.T, 0).sum(1) - np.maximum(inputs, 0).sum(1)

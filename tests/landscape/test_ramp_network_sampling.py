@@ -32,6 +32,7 @@ def test_the_variation_is_the_sum_over_all_paths():
     assert float(path_variation(net, np.ones(3))) == pytest.approx(sum(paths) + biases.sum(), rel=1e-5)
 
 
+@pytest.mark.slow
 def test_the_variance_for_fixed_units_is_that_of_the_paper():
     # Each hidden unit sees one input, so that only the last layer is random.
     units, out, m = RNG.choice([-1.0, 1.0], 6), RNG.standard_normal((1, 6)), 50
@@ -62,6 +63,7 @@ def test_units_of_the_data_do_not_matter():
     assert (plain.nonzeros, plain.error) == pytest.approx((scaled.nonzeros, scaled.error), rel=1e-3)
 
 
+@pytest.mark.slow
 def test_models_of_equinox_and_flax_come_back_as_such():
     first = eqx.nn.MLP(3, 2, 8, 2, key=jax.random.key(1))
     second = nnx.Sequential(nnx.Linear(3, 8, rngs=nnx.Rngs(0)), jax.nn.relu, nnx.Linear(8, 1, rngs=nnx.Rngs(1)))
@@ -92,6 +94,7 @@ def test_bad_input():
         sample_sparse(layers(3, 1), 5, DATA[0])
 
 
+@pytest.mark.slow
 def test_models_that_shift_or_scale_their_inputs():
     def network(shift, first, last, x):
         return last @ jax.nn.relu(first @ (x - shift) / 4)

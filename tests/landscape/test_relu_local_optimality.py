@@ -48,6 +48,7 @@ AT_ZERO = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", AT_ZERO)
 def test_verdicts_with_closed_forms(name):
     objective, numbers, verdict = AT_ZERO[name]

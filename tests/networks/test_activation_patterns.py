@@ -19,6 +19,7 @@ def codes(patterns):
     return np.sort(patterns @ 2 ** np.arange(patterns.shape[1]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "inputs",
     [RNG.standard_normal((7, 2)), SIX, RNG.standard_normal((5, 4)), GRID, REPEATED]

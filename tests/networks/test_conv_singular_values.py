@@ -29,6 +29,7 @@ def matrix(kernel, shape, mode="wrap"):
     return np.stack(columns, axis=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", [(5, 6), (6, 5), (3, 2), (4, 4)])
 @pytest.mark.parametrize("channels", [(3, 4), (4, 2), (1, 1)])
 def test_the_values_are_those_of_the_dense_matrix(shape, channels, x64):
@@ -43,12 +44,14 @@ def test_a_single_entry_is_a_shift(x64):
     np.testing.assert_allclose(conv_singular_values(kernel, (3, 3)), [4.0] * 9 + [3.0] * 9, rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_with_zeros_around_the_map_the_norm_is_bounded_by_that_on_a_larger_map(x64):
     kernel = RNG.standard_normal((3, 3, 2, 3))
     norm, larger = np.linalg.norm(matrix(kernel, (5, 6), "constant"), 2), conv_singular_values(kernel, (7, 8))[0]
     assert 0.8 * larger < norm <= larger
 
 
+@pytest.mark.slow
 def test_layouts_are_told_apart(x64):
     kernel = RNG.standard_normal((3, 3, 4, 4))
     other = np.transpose(kernel, (3, 2, 0, 1))
@@ -65,6 +68,7 @@ def test_a_kernel_below_the_bound_stays_as_it_is(x64):
     np.testing.assert_allclose(clip_conv_norm(kernel, (6, 6), 1.01 * largest), kernel, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_rounds_come_closer_to_the_bound_and_enforcing_keeps_it(x64):
     kernel = RNG.standard_normal((3, 3, 16, 16))
     bound = float(conv_singular_values(kernel, (8, 8))[0]) / 2
@@ -75,6 +79,7 @@ def test_rounds_come_closer_to_the_bound_and_enforcing_keeps_it(x64):
     assert float(enforced[0]) == pytest.approx(bound, rel=1e-12)
 
 
+@pytest.mark.slow
 def test_the_norm_has_a_gradient_and_single_precision_is_kept(x32):
     kernel = jnp.asarray(RNG.standard_normal((3, 3, 2, 3)), jnp.float32)
     u, v = jax.grad(lambda k: conv_singular_values(k, (5, 5))[0])(kernel), RNG.standard_normal(kernel.shape)
@@ -98,6 +103,7 @@ def test_what_cannot_be_used_is_refused(call, words):
         call()
 
 
+@pytest.mark.slow
 def test_dykstra_ends_nearer_than_alternating(x64):
     kernel = RNG.standard_normal((3, 3, 4, 4))
     bound = float(conv_singular_values(kernel, (6, 6))[0]) / 2
@@ -127,6 +133,7 @@ def test_the_layout_of_an_equinox_layer_is_found():
     assert np.linalg.norm((layer.weight + change.weight)[..., 0, 0], 2) == pytest.approx(0.1, rel=1e-4)
 
 
+@pytest.mark.slow
 def test_spectral_normalization_leaves_a_layer_whose_norm_is_three():
     # Nine equal weights have the norm 1 as a matrix if each is 1/3. They triple a constant map.
     key, ones = jax.random.key(0), jnp.ones((1, 8, 8))

@@ -83,6 +83,7 @@ def test_the_gap_knows_the_strongest_of_all_directions():
     assert "a further unit lowers it" in str(searched)
 
 
+@pytest.mark.slow
 def test_a_model_comes_back_as_such_and_never_worse():
     x = RNG.standard_normal((20, 5)).astype(np.float32)
     y = np.sin(x[:, 0]) + x[:, 1] * x[:, 2]

@@ -51,6 +51,7 @@ def test_a_smooth_function_by_way_of_an_equinox_model(x32):
     assert shallow_to_cnn(model).difference < 1e-4
 
 
+@pytest.mark.slow
 def test_bad_input():
     with pytest.raises(fl.InputError, match="model: got layers with the activations relu, relu, identity"):
         shallow_to_cnn([*shallow(3, 4, 4), (np.ones((1, 4)), None)])
@@ -60,6 +61,7 @@ def test_bad_input():
         ridge_network(lambda x: x, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1.0, 0.0])
 def test_a_flax_model_in_the_default_precision(size):
     rngs, x = nnx.Rngs(0), jnp.array([0.5, 0.25])

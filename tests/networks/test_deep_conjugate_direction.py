@@ -38,6 +38,7 @@ def test_the_inverse_takes_one_step_in_any_scale(x64):
     np.testing.assert_allclose(np.ravel(run.x), np.linalg.solve(matrix(B.shape), B.ravel()), rtol=1e-9)
 
 
+@pytest.mark.slow
 def test_a_start_near_the_solution_saves_steps_and_tiny_sides_are_not_called_solved(x32):
     exact = np.linalg.solve(matrix(B.shape), B.ravel()).reshape(B.shape)
     for start, most in ((exact, 1), (1.001 * exact, 12)):
@@ -46,6 +47,7 @@ def test_a_start_near_the_solution_saves_steps_and_tiny_sides_are_not_called_sol
     assert not deep_conjugate_direction(poisson, 1e-25 * B).status.converged
 
 
+@pytest.mark.slow
 def test_a_network_learns():
     """Trained on 8 × 8, it needs fewer steps than conjugate gradients on 16 × 16."""
     network = learn_directions(poisson, (8, 8), ritz=60, examples=500, steps=300, channels=6, levels=2)

@@ -47,6 +47,7 @@ def test_the_masks_of_an_epoch_share_out_the_labels():
     ]
 
 
+@pytest.mark.slow
 def test_the_loss_is_the_mean_cross_entropy_of_the_mask():
     scores, labels = RNG.standard_normal((6, 4, 2)), np.repeat([0, 1, 2], 8).reshape(6, 4)
     log_odds = scores - np.log(np.exp(scores).sum(axis=-1, keepdims=True))
@@ -59,6 +60,7 @@ def test_the_loss_is_the_mean_cross_entropy_of_the_mask():
     assert float(masked_loss(np.float32(scores), labels, np.zeros((6, 4), bool))) == 0
 
 
+@pytest.mark.slow
 def test_a_scene_and_its_units():
     found = freenet(IMAGE, LABELS, ["sea", "sand", "wood"], **GIVEN)
     assert np.mean(found.labels == TRUTH) > 0.85  # by one class for all: 0.5

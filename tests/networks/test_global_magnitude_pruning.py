@@ -57,6 +57,7 @@ def test_sensitivities_are_products_with_the_gradient():
         np.testing.assert_array_equal(found.mask["a"], score >= np.sort(np.ravel(score))[24])
 
 
+@pytest.mark.slow
 def test_multiplications_are_counted():
     layers = [eqx.nn.Conv2d(1, 2, 3, padding=1, key=jax.random.key(0)), jax.nn.relu, jnp.ravel]
     layers += [eqx.nn.Linear(50, 4, key=jax.random.key(1))]
@@ -80,6 +81,7 @@ def test_a_schedule_in_a_chain_ends_at_the_sparsity_and_holds_it():
     assert int(sum(jnp.sum(leaf) for leaf in jax.tree.leaves(moved))) == 36 + 8
 
 
+@pytest.mark.slow
 def test_a_pruned_model_shrinks_and_stays_the_same_function():
     model = eqx.nn.MLP(4, 3, 12, 2, key=jax.random.key(3))
     pruned, x = prune(model, 0.9, minimum=4).model, jnp.asarray([0.3, -1.0, 2.0, 0.1])
@@ -90,6 +92,7 @@ def test_a_pruned_model_shrinks_and_stays_the_same_function():
     np.testing.assert_allclose(jax.vmap(small)(points), jax.vmap(pruned)(points), atol=1e-6)
 
 
+@pytest.mark.slow
 def test_bad_input():
     with pytest.raises(fl.InputError, match="minimum: got 20; expected less"):
         prune(TREE, 0.9, minimum=20)
@@ -101,6 +104,7 @@ def test_bad_input():
         prune(nnx.Linear(2, 2, rngs=nnx.Rngs(0)), 1.5)
 
 
+@pytest.mark.slow
 def test_chosen_layers_keep_their_biases_and_may_differ_in_precision():
     tree = {"bias": jnp.ones(4), "large": jnp.full((2, 2), 9, jnp.bfloat16), "small": jnp.ones((2, 2))}
     assert [layer[:2] for layer in prune(tree, 0.5, where=lambda name: True).layers] == [("large", 4), ("small", 0)]

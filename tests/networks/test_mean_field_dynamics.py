@@ -41,6 +41,7 @@ def test_a_missing_unit_is_found_and_its_gain_is_what_adding_it_gains():
     np.testing.assert_allclose(found.potentials, 4 * np.sum(c * (residuals.T @ hidden / 200), 0), rtol=1e-3, atol=1e-4)
 
 
+@pytest.mark.slow
 def test_the_units_of_the_data_do_not_matter():
     y, ((a, b), (c, d)) = outputs(TEACHER, X), without_first(TEACHER)
     plain, scaled = unit_potential([(a, b), (c, d)], X, y), unit_potential([(a / 2**20, b), (c, d)], X * 2**20, y)
@@ -54,12 +55,14 @@ def test_a_network_that_fits_says_so():
     assert "of the variance of y" in str(found)
 
 
+@pytest.mark.slow
 def test_an_equinox_model_with_one_output():
     model = eqx.nn.MLP(3, "scalar", 8, 2, key=jax.random.key(0))
     found = unit_potential(model, X.astype(np.float64).tolist(), np.abs(X[:, 0]))
     assert found.weights.shape == (8,) and 0.05 < found.gain < 1
 
 
+@pytest.mark.slow
 def test_one_example_is_fitted_by_one_unit():
     found = unit_potential(TEACHER, X[:1], [[1.0, 2.0]])
     assert found.gain == pytest.approx(1) and found.error == np.inf
@@ -98,6 +101,7 @@ def test_a_step_is_that_of_the_paper():
     np.testing.assert_allclose(found, expected, rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_noisy_sgd_ends_at_the_gibbs_distribution_of_linear_units():
     # R = (a − mean θ)², so that Ψ + λθ²/2 has its minimum at a/(1 + λ), and the variance is 1/(βλ).
     a, decay, temperature, s = 3.0, 0.5, 0.25, 0.02
@@ -160,17 +164,20 @@ def test_bad_input(call, words):
         call()
 
 
+@pytest.mark.slow
 def test_a_constant_column_gets_no_weight():
     rows = np.column_stack([np.arange(12), np.full(12, 0.7)]).astype(np.float32)
     found = unit_potential([(jnp.ones((2, 2)), None), (jnp.zeros((1, 2)), None)], rows, np.maximum(rows[:, 0] - 5, 0))
     assert found.weights[1] == 0 and found.gain > 0.99
 
 
+@pytest.mark.slow
 def test_a_unit_is_found_in_the_difference_of_two_similar_columns():
     model, x = without_first(TEACHER), X[:, :1] + 0.003 * X
     assert unit_potential(model, x, outputs(model, x) + np.maximum(X[:, 2:], 0)).gain > 0.99
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("across", "up"), [(1e-25, 1), (1, 1e-25), (1, 1e20)])
 def test_data_whose_squares_leave_the_range_of_32_bits(across, up):
     y = np.maximum(X[:, [0, 0]], 0)

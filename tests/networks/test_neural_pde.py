@@ -53,6 +53,7 @@ def test_the_iterates_are_those_of_the_algorithm_with_sine_transforms():
         c = c - eta * derivative / (1 + squares)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("d", [1, 2, 3, 4])
 def test_products_of_sines_are_cosine_units(d):
     c = RNG.standard_normal([2] * d)
@@ -71,6 +72,7 @@ def test_the_mean_squared_error_of_drawn_networks():
     assert np.mean(np.sum((drawn - c) ** 2, axis=(1, 2))) == pytest.approx(variance, rel=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("width", [3, 10, 640])
 def test_the_error_is_an_upper_bound_where_the_source_is_not_zero_on_the_boundary(width):
     found = neural_pde(lambda x: 1.0, nothing, width)
@@ -80,6 +82,7 @@ def test_the_error_is_an_upper_bound_where_the_source_is_not_zero_on_the_boundar
     assert len(found.network.outer) <= width
 
 
+@pytest.mark.slow
 def test_the_error_says_what_a_jump_costs():
     x = np.linspace(0, 1, 5001)
     for place in (0.1, 0.4, 0.73):
@@ -88,6 +91,7 @@ def test_the_error_says_what_a_jump_costs():
         assert relative(at(found.network, x[:, None]), exact) < 2 * found.error < 0.1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reaction", [np.exp, jnp.sinh, lambda u: u**3 - u])
 def test_nonlinear_reactions_against_scipy(reaction):
     found = neural_pde(lambda x: 20 * x, reaction)

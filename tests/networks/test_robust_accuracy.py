@@ -25,6 +25,7 @@ Y = np.argmax(scores(X), axis=1)
 Y[::10] = (Y[::10] + 1) % 3  # a tenth is wrong
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("p", "q"), [(np.inf, 1), (2, 2)])
 def test_of_a_linear_classifier_both_numbers_are_exact(p, q):
     weights, bias = RNG.normal(size=(2, 4)).astype(np.float32), np.float32([0.1, -0.1])
@@ -55,6 +56,7 @@ def test_a_box_leaves_fewer_changes():
         robust_accuracy(NET, 255 * X, Y, 0.2, box=(0, 1))
 
 
+@pytest.mark.slow
 def test_attacks_from_another_network_break_less():
     other = [(a + RNG.normal(size=a.shape).astype(np.float32), b) for a, b in NET]
     own, same, transferred = (
@@ -64,6 +66,7 @@ def test_attacks_from_another_network_break_less():
     assert own == same < transferred
 
 
+@pytest.mark.slow
 def test_models_of_each_kind_and_probabilities_in_place_of_scores():
     wanted = robust_accuracy(NET, X, Y, RADII)
     (a, b), (c, d) = jax.tree.map(jnp.asarray, NET)
@@ -89,6 +92,7 @@ def mean_and_rest(x):
     return jnp.stack([1 - jnp.mean(x), jnp.mean(x)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "words"),
     [

@@ -23,6 +23,7 @@ def test_a_sum_has_the_rate_of_its_parts():
     assert (found.layers, found.width, found.nonzeros) == (20, 10, 70)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("accuracy", [3, 6])
 def test_products_are_within_the_papers_bound(x64, accuracy):
     pairs = RNG.uniform(size=(500, 2))
@@ -62,6 +63,7 @@ def test_the_error_for_a_cube_is_the_mean_of_the_two_remainders():
     np.testing.assert_allclose(x**3 - made, ((1 - t) * t**3 + t * (t - 1) ** 3) / 4**3, atol=1e-10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("smoothness", "fn"), [(2.5, lambda p: p[0] ** 2.5), (3, lambda p: np.e ** p[0]), (4, lambda p: np.e ** p[0])]
 )
@@ -91,6 +93,7 @@ def test_a_malformed_list_is_named_as_the_start(start):
     assert caught.value.argument.startswith("start")
 
 
+@pytest.mark.slow
 def test_a_fit_in_any_units_comes_back_as_the_model_that_it_began_with():
     y = np.abs(X[:, 0]) + X[:, 1]
     start = eqx.nn.MLP(4, 1, 12, 1, key=jax.random.key(0))
@@ -113,12 +116,14 @@ def test_bad_input():
         composition_rate(10, [1, 2], [1])
 
 
+@pytest.mark.slow
 def test_a_start_without_biases_is_refused():
     start = eqx.nn.MLP(2, 1, 3, 1, use_bias=False, key=jax.random.key(0))
     with pytest.raises(fl.InputError, match="^start: got a layer without a bias"):
         sparse_relu(jnp.ones((9, 2)), jnp.ones(9), start=start)
 
 
+@pytest.mark.slow
 def test_the_rate_says_how_many_weights_are_tried():
     fit = sparse_relu(X, np.abs(X[:, 0]), start=architecture(200, [1], [1]), starts=1, steps=1000)
     assert [count for count, _ in fit.tried] == [31, 62, 124, 248]  # 200^(1/3) ln 200 = 30.98
@@ -148,6 +153,7 @@ def test_targets_that_are_equal_or_nearly_all_equal():
     assert "no better than the mean" in str(small_fit(X, np.eye(200)[0]))
 
 
+@pytest.mark.slow
 def test_what_the_precision_or_the_memory_cannot_hold_is_refused():
     half = eqx.nn.MLP(4, 1, 12, 1, dtype=jnp.float16, key=jax.random.key(0))
     for changed, words in [

@@ -113,6 +113,7 @@ def test_the_points_are_those_of_the_paper(x64, options, expected):
     np.testing.assert_allclose(run.points, expected(), atol=1e-9)
 
 
+@pytest.mark.slow
 def test_an_own_loop_gives_the_same_and_numbers_do_not_compile_again(x64):
     learner = optimistic_omd(D, **KNOWN)
     state, points = learner.init(np.zeros(3)), []

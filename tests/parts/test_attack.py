@@ -33,6 +33,7 @@ def inside(p, radius, found, x):
     return (np.linalg.norm(np.asarray(found) - x, p, axis=1) <= radius * (1 + 1e-12)).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("p", "q"), [(2, 2), (math.inf, 1)])
 def test_of_a_linear_loss_it_finds_the_worst_point(p, q, x64):
     radii = np.linspace(0, 0.5, 6)  # one for each row
@@ -47,6 +48,7 @@ def test_of_a_linear_loss_it_finds_the_worst_point(p, q, x64):
     assert np.asarray(losses) == pytest.approx(exact, rel=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("p", [2, math.inf])
 def test_with_a_box_it_comes_near_the_best_of_both(p, x64):
     """The worst point is clip(x + s d), with the s at which it leaves the ball, here to 0.1%."""
@@ -61,6 +63,7 @@ def test_with_a_box_it_comes_near_the_best_of_both(p, x64):
     assert (np.asarray(losses) <= exact + 3e-3).all() and np.asarray(losses) == pytest.approx(exact, abs=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("p", [2, math.inf])
 def test_more_steps_and_more_starts_are_never_less_bad(p, x64):
     run = functools.partial(worst_inputs, NET, X, 0.5, p)
@@ -74,6 +77,7 @@ def test_more_steps_and_more_starts_are_never_less_bad(p, x64):
     assert inside(p, 0.5, found, X) and np.asarray(NET(found)) == pytest.approx(np.asarray(worst), abs=1e-12)
 
 
+@pytest.mark.slow
 def test_it_is_constant_in_a_loss_that_is_differentiated(x64):
     """Danskin: the gradient of the largest loss is that at the worst point."""
 
@@ -88,6 +92,7 @@ def test_it_is_constant_in_a_loss_that_is_differentiated(x64):
         np.testing.assert_allclose(a, b, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_units_do_not_matter_and_nothing_is_compiled_twice(dtype):
     calls = []
 
@@ -105,6 +110,7 @@ def test_units_do_not_matter_and_nothing_is_compiled_twice(dtype):
     assert len(calls) == count
 
 
+@pytest.mark.slow
 def test_nan_is_not_hidden_and_no_answer():
     def loss(z):  # the first row's start is beyond 1
         return jnp.sqrt(1 - z[:, 0])

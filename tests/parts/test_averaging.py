@@ -38,6 +38,7 @@ def run(solver, steps, x0=START, problem=bowl):
     return fl.minimize(problem, x0, solver, steps=steps, stop=None, key=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("power", "shift"), [(0, 1.0), (1, 2.5), (2, 7.0), (2, 1.0), (0.5, 0.1)])
 def test_the_average_is_the_weighted_sum(x64, power, shift):
     for steps in (1, 2, 17):
@@ -46,6 +47,7 @@ def test_the_average_is_the_weighted_sum(x64, power, shift):
         np.testing.assert_allclose(run(Averaged(descent(), power, shift), steps).x, expected, rtol=1e-13)
 
 
+@pytest.mark.slow
 def test_the_solver_goes_on_from_its_own_points(x64):
     averaged, alone = run(Averaged(descent(), 2, 3.0), 9), run(descent(), 9)
     assert np.array_equal(averaged.state.inner.x, alone.x)
@@ -57,6 +59,7 @@ def test_no_step_is_the_start_and_one_step_too(x64):
     assert np.array_equal(run(Averaged(descent()), 1).x, START)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shift", [1.0, 31.0])
 def test_the_rate_is_that_of_the_closed_form(x32, shift):
     """ρ_t = 6 (t + a)² / ((1 + t)(6a² + t + 6at + 2t²)) for p = 2, after 20,000 recursions in float32."""
@@ -73,6 +76,7 @@ def test_value_and_gradient_norm_are_those_of_the_average(x64):
     assert solution.state.calls.as_dict() == {"gradient": 10}  # the solver's own: one a step, and at the start
 
 
+@pytest.mark.slow
 def test_pytrees_and_complex_leaves(x64):
     def loss(x):
         return jnp.sum(jnp.abs(x["z"]) ** 2) / 2 + bowl(x["v"])
@@ -84,6 +88,7 @@ def test_pytrees_and_complex_leaves(x64):
     np.testing.assert_allclose(solution.x["z"], weights @ (1 - RATE) ** np.arange(6) * x0["z"], rtol=1e-13)
 
 
+@pytest.mark.slow
 def test_a_round_keeps_its_parts(x64):
     problem = Sharded(lambda x, batch: jnp.sum((x - batch) ** 2, axis=1) / 2, np.array([[[1.0, 0.0]], [[3.0, 4.0]]]))
     round_ = Round(Gradient(), Plain(), Mean(), Plain(), Step(optax.sgd, learning_rate=0.5), label="Mine")

@@ -65,6 +65,7 @@ def flat(tree):
     return np.concatenate([np.ravel(a) for a in jax.tree.leaves(tree)])
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("x64")
 def test_gradient_and_hvp_and_hessian_are_the_dense_ones():
     x, vector, batch = network()
@@ -83,6 +84,7 @@ def test_gradient_and_hvp_and_hessian_are_the_dense_ones():
         np.testing.assert_allclose(flat(got), dense @ flat(v), rtol=1e-11, atol=1e-13)
 
 
+@pytest.mark.slow
 def test_a_quadratic_has_its_own_matrix(dtype):
     rng = np.random.default_rng(0)
     a = symmetric(np.linspace(-2, 5, 6)).astype(dtype)
@@ -98,6 +100,7 @@ def test_a_quadratic_has_its_own_matrix(dtype):
         np.testing.assert_allclose(found, expected, rtol=tolerance, atol=tolerance)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("x64")
 def test_per_example_products_are_those_of_a_loop():
     x, vector, batch = network()
@@ -109,6 +112,7 @@ def test_per_example_products_are_those_of_a_loop():
         np.testing.assert_allclose(flat(got), dense(x, row) @ flat(vector), rtol=1e-10, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_per_example_squared_norms(dtype):
     rng = np.random.default_rng(0)
     stacked = {"a": rng.normal(size=(4, 3, 2)).astype(dtype), "b": rng.normal(size=4).astype(dtype)}
@@ -118,6 +122,7 @@ def test_per_example_squared_norms(dtype):
     np.testing.assert_allclose(got, expected, rtol=8 * np.finfo(dtype).eps)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("x32")
 def test_squared_norms_of_narrow_and_complex_numbers_are_summed_wide():
     # In bfloat16 the sum of ones ends at 256, and 1.0078125² = 1.01568… is not representable.
@@ -132,6 +137,7 @@ def test_squared_norms_of_narrow_and_complex_numbers_are_summed_wide():
 # ---- probes --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("law", LAWS)
 @pytest.mark.usefixtures("x64")
 def test_probes_have_unit_second_moment(law):
@@ -155,6 +161,7 @@ def test_probes_have_unit_second_moment(law):
         assert set(np.unique(drawn)) == {-1.0, 1.0}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("law", LAWS)
 @pytest.mark.usefixtures("x64")
 def test_probes_keep_shapes_and_dtypes(law):
@@ -181,6 +188,7 @@ def moments(matrix, key, probes, law="rademacher"):
     return hutchinson(lambda v: back(matrix @ ravel_pytree(v)[0]), like, key, probes, law)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("x64")
 def test_hutchinson_and_its_error_against_all_signs():
     probes, a = 4000, KNOWN
@@ -198,6 +206,7 @@ def test_hutchinson_and_its_error_against_all_signs():
         assert abs(estimate.error**2 * probes - variance) <= 4 * np.sqrt((fourth - variance**2) / probes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("law", ["normal", "sphere"])
 @pytest.mark.usefixtures("x64")
 def test_variances_of_the_other_laws(law):
@@ -210,6 +219,7 @@ def test_variances_of_the_other_laws(law):
     assert abs(got.squared_frobenius.value - frobenius) <= 4 * got.squared_frobenius.error
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("x64")
 def test_laws_that_know_some_traces_exactly():
     diagonal = moments(jnp.diag(jnp.arange(6.0)), jax.random.key(0), 3)
@@ -218,6 +228,7 @@ def test_laws_that_know_some_traces_exactly():
     assert identity.trace.value == pytest.approx(6, rel=1e-14) and identity.trace.error < 1e-14
 
 
+@pytest.mark.slow
 def test_one_probe_has_no_error(dtype):
     got = moments(jnp.asarray(KNOWN, dtype), jax.random.key(0), 1)
     assert got.trace.value.dtype == got.trace.error.dtype == dtype
@@ -256,6 +267,7 @@ def measure(matrix, start, fn):
     return (vectors.T @ start) ** 2 @ fn(values)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("x64")
 def test_polynomials_of_degree_2k_less_1_are_exact_for_each_probe():
     k, probes = 4, 3
@@ -288,6 +300,7 @@ def test_ritz_values_and_residuals_are_those_of_the_projected_matrix():
     assert np.all(np.min(np.abs(EIGENVALUES - found.nodes[..., None]), axis=2) <= found.residuals)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("x64")
 def test_the_ends_of_the_spectrum():
     found, _ = run(MATRIX, 8, 3)
@@ -303,6 +316,7 @@ def test_the_ends_of_the_spectrum():
     assert found.largest[1] == found.residuals[best, -1] and found.smallest[1] == found.residuals[worst, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("x64")
 def test_all_steps_give_the_whole_spectrum():
     found, (start,) = run(MATRIX, N)
@@ -312,6 +326,7 @@ def test_all_steps_give_the_whole_spectrum():
     assert np.all(found.residuals < 1e-10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "eigenvalues",
     [[0.0] * N, [3.0] * N, [-4.0, 7] + [0.0] * (N - 2), [2.0] * 5 + [5.0] * (N - 5)],
@@ -336,6 +351,7 @@ def test_an_exhausted_krylov_space_is_exact(eigenvalues, dtype):
 OUTLIERS = 1e6 * np.array([0.1, 0.2, 0.35, 0.6, 1])
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("x32")
 def test_no_ghosts_in_single_precision():
     # Five isolated eigenvalues over a bulk in [1, 10]: condition 1e6, and k far beyond the five's convergence.
@@ -371,6 +387,7 @@ def plain_lanczos(diagonal, k):
     return scipy.linalg.eigvalsh_tridiagonal(np.array(alphas, float), np.array(betas[:-1], float))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("x64")
 def test_integrals_of_functions():
     found, starts = run(MATRIX, 8, 40, "sphere")
@@ -385,6 +402,7 @@ def test_integrals_of_functions():
     assert np.isfinite(alone.integral(jnp.exp).value) and np.isnan(alone.integral(jnp.exp).error)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("x64")
 def test_the_density_is_a_mean_of_gaussians():
     found, _ = run(MATRIX, 8, 3)
@@ -405,6 +423,7 @@ def test_the_density_is_a_mean_of_gaussians():
             found.density(jnp.asarray(grid), bad)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("x64")
 def test_under_vmap_as_alone():
     # The first goes on for all steps, the other's Krylov space is exhausted at once: each has its own conditions.
@@ -416,6 +435,7 @@ def test_under_vmap_as_alone():
             np.testing.assert_allclose(got[i], expected, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("x32")
 def test_narrow_parameters_are_held_wide():
     like = {"a": jnp.zeros((4, 2), jnp.bfloat16), "b": jnp.zeros(4, jnp.bfloat16)}
@@ -430,6 +450,7 @@ def test_narrow_parameters_are_held_wide():
     np.testing.assert_allclose(found[0][0], np.arange(1, 13), atol=0.15)  # eps·‖A‖ of bfloat16 is 0.09
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("x64")
 def test_nan_stays():
     product = MATRIX.copy()
@@ -462,6 +483,7 @@ def test_bad_input_of_the_quadrature(argument, bad):
     assert raised.value.argument == argument
 
 
+@pytest.mark.slow
 def test_a_basis_larger_than_memory_is_refused(monkeypatch):
     monkeypatch.setattr(fallline.core.memory, "memory_size", lambda: 4.0 * 5 * N - 1)
     with pytest.raises(fl.InputError, match="steps: got 5, which takes 280 bytes"):

@@ -52,6 +52,7 @@ def test_value_and_gradient_by_hand(dtype):
     assert value.dtype == gradient.dtype == dtype
 
 
+@pytest.mark.slow
 def test_gradient_is_the_derivative_and_its_derivative_the_sizes(x64):
     problem, x = KMeans(POINTS), START + 0.3
     v = RNG.standard_normal(x.shape)
@@ -62,6 +63,7 @@ def test_gradient_is_the_derivative_and_its_derivative_the_sizes(x64):
     np.testing.assert_allclose(problem.hvp(x, v), 2 * sizes[:, None] * v, rtol=1e-14)
 
 
+@pytest.mark.slow
 def test_narrow_clusters_far_from_the_origin_in_float32(x32):
     """Integers over 2¹¹, added to 4096: exact in float32, while ‖x‖² − 2xᵀθ + ‖θ‖² is wrong by units."""
     offsets = RNG.integers(0, 5, (60, 2))
@@ -102,6 +104,7 @@ def test_lloyd_against_scikit_learn(x64, seed):
     assert ours.calls.gradient == theirs.n_iter_
 
 
+@pytest.mark.slow
 def test_the_end_is_a_fixed_point_and_the_account_is_right(dtype):
     points, start = POINTS.astype(dtype), START.astype(dtype)
     end = run(points, start)
@@ -114,18 +117,21 @@ def test_the_end_is_a_fixed_point_and_the_account_is_right(dtype):
     assert again.steps == 1 and again.value == pytest.approx(float(end.value), rel=20 * float(np.finfo(dtype).eps))
 
 
+@pytest.mark.slow
 def test_a_center_without_points_stays(x64):
     start = np.array([[0.0, 0.0], [10.0, 10.0], [1e3, 1e3]])
     points = np.array([[0.0, 1.0], [0.0, -1.0], [9.0, 10.0], [11.0, 10.0]])
     np.testing.assert_array_equal(run(points, start).x, start)
 
 
+@pytest.mark.slow
 def test_ties_go_to_the_first_center(x64):
     points, start = np.array([[-1.0], [0.0], [1.0]]), np.array([[-1.0], [1.0]])
     np.testing.assert_array_equal(assign(start, points), [0, 0, 1])
     np.testing.assert_array_equal(run(points, start, steps=1).x, [[-0.5], [1.0]])
 
 
+@pytest.mark.slow
 def test_many_starts_under_vmap(x64):
     starts = np.stack([POINTS[np.random.default_rng(seed).choice(60, 4, replace=False)] for seed in range(5)])
     together = jax.jit(jax.vmap(lambda start: run(POINTS, start, steps=50)))(starts)
@@ -151,6 +157,7 @@ def law(points, k):
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("k", [1, 2, 3])
 def test_seeds_have_the_law_of_k_means_plus_plus(x64, k):
     points = np.array([[0.0, 0.0], [1.0, 0.0], [0.0, 2.0], [3.0, 1.0]])
@@ -165,6 +172,7 @@ def test_seeds_have_the_law_of_k_means_plus_plus(x64, k):
     assert chisquare(counts, draws * np.array(list(expected.values()))).pvalue > 1e-3
 
 
+@pytest.mark.slow
 def test_seeds_where_points_coincide(dtype):
     points = np.repeat(np.array([[1.0, 2.0], [5.0, 3.0]], dtype), 4, axis=0)
     seeds = np.asarray(k_means_plus_plus(0, points, 4))
@@ -173,6 +181,7 @@ def test_seeds_where_points_coincide(dtype):
     assert {tuple(row) for row in seeds} == {(1, 2), (5, 3)}
 
 
+@pytest.mark.slow
 def test_all_points_as_seeds_and_the_key_as_a_seed(x64):
     points = POINTS[:5]
     seeds = k_means_plus_plus(5, points, 5)
@@ -213,6 +222,7 @@ def test_lists_and_64_bit_data_are_taken_in_the_precision_of_the_run(dtype):
     assert KMeans(POINTS).data.dtype == dtype
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "start", [START[:, :2], START[0], np.zeros((61, 3)), {"centers": START}, START.astype(complex)], ids=str
 )

@@ -13,6 +13,7 @@ from fallline.parts.layers import cut, dense_layers, with_layers
 KEY = jax.random.key(0)
 
 
+@pytest.mark.slow
 def test_an_equinox_network_has_its_own_arrays_as_layers():
     model = eqx.nn.MLP(5, 3, 7, 2, key=KEY)
     found = dense_layers(model, jnp.ones(5))
@@ -22,6 +23,7 @@ def test_an_equinox_network_has_its_own_arrays_as_layers():
         np.testing.assert_array_equal(bias, layer.bias)
 
 
+@pytest.mark.slow
 def test_weights_are_written_back_into_a_flax_model_with_axes_in_the_other_order():
     first = nnx.Linear(4, 6, rngs=nnx.Rngs(0))
     model = nnx.Sequential(first, nnx.tanh, nnx.Linear(6, 2, rngs=nnx.Rngs(1)))
@@ -32,6 +34,7 @@ def test_weights_are_written_back_into_a_flax_model_with_axes_in_the_other_order
     np.testing.assert_allclose(with_layers(model, x, changed)(x), changed(x), rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_a_convolution_is_the_matrix_with_the_same_products():
     x = jax.random.normal(KEY, (2, 5, 5))
     conv = eqx.nn.Conv2d(2, 3, 3, stride=2, padding=1, key=KEY)
@@ -40,6 +43,7 @@ def test_a_convolution_is_the_matrix_with_the_same_products():
     np.testing.assert_allclose(found(x.ravel()), conv(jax.nn.relu(x - 0.1)).ravel(), atol=1e-5)
 
 
+@pytest.mark.slow
 def test_with_its_activations_cut_out_a_residual_network_is_affine():
     a = jax.random.normal(KEY, (4, 4))
     x, after = jnp.ones(4), [jnp.arange(4.0)]

@@ -63,6 +63,7 @@ def padded(weights):
     return np.concatenate([weights, np.zeros(CAPACITY - len(weights))])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", [1, 2, 5, 9])
 def test_ritz_pairs_are_those_of_the_projected_matrix(steps):
     run = lanczos(MATRIX, START, steps)
@@ -87,6 +88,7 @@ def test_the_whole_space_gives_the_whole_spectrum():
     assert abs(lowest @ vectors[:, 0]) == pytest.approx(1, abs=1e-12)
 
 
+@pytest.mark.slow
 def test_a_run_can_be_extended():
     whole = lanczos(MATRIX, START, 9)
 
@@ -119,6 +121,7 @@ def test_zero_and_identity_end_after_one_step():
         assert tridiagonal_eigh(run)[0] == pytest.approx([value])
 
 
+@pytest.mark.slow
 def test_many_steps_find_the_ends_of_a_large_spectrum(dtype):
     # 300 eigenvalues, 60 steps: orthogonality is long lost in float32, the ends are right all the same.
     eigenvalues = np.concatenate([[-2.0], np.linspace(0, 1, 298), [3.0]]).astype(dtype)
@@ -144,6 +147,7 @@ def test_the_gap_solves_the_bound_for_the_accuracy():
     assert lanczos_gap(50, 50, 1e-3) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n", "k", "separation"), [(100, 6, 0.1), (100, 12, 0.03)])
 def test_the_gap_holds_with_its_probability(n, k, separation):
     # One eigenvalue below a Chebyshev distribution of the rest is nearly the worst case.
@@ -176,6 +180,7 @@ def test_orthonormal_rows_span_the_rows():
     np.testing.assert_allclose(basis.T @ basis, reference @ reference.T, atol=1e-13)
 
 
+@pytest.mark.slow
 def test_orthonormal_rows_drop_what_is_below_the_tolerance():
     rows = jnp.diag(jnp.array([1.0, 1e-3, 1e-6]))[:, :3]
     assert [orthonormal_rows(rows, t).shape[0] for t in (1e-2, 1e-4, 1e-7)] == [1, 2, 3]
@@ -188,6 +193,7 @@ def test_orthonormal_rows_drop_what_is_below_the_tolerance():
 RECTANGLE = np.random.default_rng(3).normal(size=(17, 11))
 
 
+@pytest.mark.slow
 def test_leading_eigenvector():
     value, vector = jax.jit(lambda start: leading_eigenvector(lambda v: MATRIX @ v, start, N))(START)
     values, vectors = np.linalg.eigh(MATRIX)
@@ -196,6 +202,7 @@ def test_leading_eigenvector():
     np.testing.assert_allclose(np.linalg.norm(vector), 1, rtol=1e-14)
 
 
+@pytest.mark.slow
 def test_leading_eigenvector_is_the_largest_not_the_farthest_from_zero():
     matrix = symmetric(np.array([-50.0, -20, -3, 0, 1, 2]))
     value, vector = leading_eigenvector(lambda v: matrix @ v, np.ones(6) / np.sqrt(6), 6)
@@ -203,6 +210,7 @@ def test_leading_eigenvector_is_the_largest_not_the_farthest_from_zero():
     np.testing.assert_allclose(matrix @ vector, 2 * vector, atol=1e-8)
 
 
+@pytest.mark.slow
 def test_leading_eigenvector_of_an_exhausted_krylov_space():
     """Of the identity one step tells all; steps that were not taken must not be taken for eigenvalues."""
     value, vector = leading_eigenvector(lambda v: -3.0 * v, START, 5)
@@ -210,6 +218,7 @@ def test_leading_eigenvector_of_an_exhausted_krylov_space():
     np.testing.assert_allclose(vector, START, atol=1e-14)
 
 
+@pytest.mark.slow
 def test_leading_eigenpairs():
     """The largest ones, although the spectrum reaches as far below zero as above."""
     matrix = symmetric(np.concatenate([[-9.0, -8.5, -7.0], np.linspace(-1, 1, 34), [6.0, 7.5, 10.0]]))
@@ -219,6 +228,7 @@ def test_leading_eigenpairs():
     np.testing.assert_allclose(vectors.T @ vectors, np.eye(3), atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tall", [True, False])
 def test_leading_svd(tall):
     matrix = RECTANGLE if tall else RECTANGLE.T
@@ -232,6 +242,7 @@ def test_leading_svd(tall):
     np.testing.assert_allclose(right.T @ right, np.eye(3), atol=1e-12)
 
 
+@pytest.mark.slow
 def test_leading_svd_of_a_large_matrix_with_a_tail():
     """Singular values 0.9^i: 20 sweeps with ten more vectors leave (0.9^11)^40 of the error."""
     generator = np.random.default_rng(4)
@@ -245,6 +256,7 @@ def test_leading_svd_of_a_large_matrix_with_a_tail():
     np.testing.assert_allclose(left * found @ right.T, u[:, :2] * sizes[:2] @ v[:, :2].T, atol=1e-10)
 
 
+@pytest.mark.slow
 def test_subspace_iteration_from_the_singular_vectors_is_done_at_once():
     u, s, vt = np.linalg.svd(RECTANGLE, full_matrices=False)
     left, sizes, right = subspace_svd(lambda b: RECTANGLE @ b, lambda b: RECTANGLE.T @ b, vt[:4].T, 1)
@@ -252,6 +264,7 @@ def test_subspace_iteration_from_the_singular_vectors_is_done_at_once():
     np.testing.assert_allclose(left * sizes @ right.T, u[:, :4] * s[:4] @ vt[:4], atol=1e-12)
 
 
+@pytest.mark.slow
 def test_conjugate_gradient():
     positive = symmetric(np.array([0.5, 1, 1, 2, 2, 3, 4, 5, 5, 8, 9, 20.0]))
     b, x0 = np.cos(np.arange(N)), np.sin(np.arange(N))
@@ -266,6 +279,7 @@ def test_conjugate_gradient():
     assert none == 0 and np.array_equal(there, x)
 
 
+@pytest.mark.slow
 def test_conjugate_gradient_with_a_preconditioner(x64):
     """The diagonal of a badly scaled matrix saves most of the steps."""
     scales = np.logspace(-3, 3, 30)

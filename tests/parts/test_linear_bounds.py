@@ -21,6 +21,7 @@ def network(x):
     return jnp.asarray(C, x.dtype) @ jax.nn.relu(jnp.asarray(A, x.dtype) @ x + jnp.asarray(B, x.dtype))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("p", "q"), [(math.inf, 1), (2, 2), (1, math.inf)])
 def test_one_hidden_layer_has_the_bounds_of_the_paper(x64, p, q):
     x, radius = np.asarray(X, float), 0.4
@@ -34,6 +35,7 @@ def test_one_hidden_layer_has_the_bounds_of_the_paper(x64, p, q):
     np.testing.assert_allclose(linear_bounds(network, jnp.asarray(x), radius, p)[0], expected, rtol=1e-9)
 
 
+@pytest.mark.slow
 def test_a_convolutional_network_stays_within_its_bounds():
     a, b = jax.random.split(jax.random.key(0))
     first, last = eqx.nn.Conv2d(1, 4, 3, 2, key=a), eqx.nn.Linear(36, 3, key=b)
@@ -51,6 +53,7 @@ def test_a_convolutional_network_stays_within_its_bounds():
     np.testing.assert_allclose(bounds(x, 0.0), [model(x)] * 2, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_they_are_tighter_than_intervals():
     layers = [(RNG.standard_normal((b, a)) / 3, None, "relu") for a, b in ((5, 20), (20, 20), (20, 1))]
     net, x = monotone_network([*layers[:-1], (*layers[-1][:2], "identity")]), jnp.ones((1, 5))

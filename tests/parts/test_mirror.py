@@ -41,6 +41,7 @@ def slope(fn, x):
     return np.array([(fn(x + e) - fn(x - e)) / 2e-6 for e in eye])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MAPS)
 def test_value_gradient_inverse_and_divergence(name, x64):
     psi, value = MAPS[name]
@@ -58,6 +59,7 @@ def test_value_gradient_inverse_and_divergence(name, x64):
     np.testing.assert_allclose(psi.inverse(psi.gradient(tree))[0], x[:2], rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_how_convex_they_are(x64):
     """The inequalities that the theorems ask of ψ, and places where they are tight."""
     norms = {
@@ -93,6 +95,7 @@ STEPS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", STEPS)
 def test_the_composite_step_is_the_argmin(name, x64):
     psi, h = STEPS[name]
@@ -129,6 +132,7 @@ def test_the_composite_step_is_the_argmin(name, x64):
         assert searched >= best - 1e-7
 
 
+@pytest.mark.slow
 def test_exponentiated_gradient_by_hand(x64):
     x, g = np.array([0.2, 0.3, 0.5]), np.array([1.0, -2.0, 0.5])
     weights = x * np.exp(-0.7 * g)
@@ -137,6 +141,7 @@ def test_exponentiated_gradient_by_hand(x64):
     np.testing.assert_allclose(psi.inverse(dual), weights / weights.sum(), rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_entropy_comes_back_from_where_exp_underflows():
     psi = Entropy()
     dual = psi.gradient(jnp.array([0.5, 0.5], jnp.float32))
@@ -147,6 +152,7 @@ def test_entropy_comes_back_from_where_exp_underflows():
     assert np.isnan(np.asarray(psi.inverse(psi.step(dual, jnp.array([jnp.nan, 0.0]), 1.0, Zero())))).all()
 
 
+@pytest.mark.slow
 def test_large_exponents_neither_underflow_nor_overflow():
     psi = PNorm(1.05)  # q = 21
     for size in (1e-8, 1e8):
@@ -167,6 +173,7 @@ def test_widths_nan_and_points_without_leaves(psi):
     psi.check_start(None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("run", "words"),
     [

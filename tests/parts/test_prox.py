@@ -48,6 +48,7 @@ def feasible_neighbours(name, u, draw):
             yield w
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FUNCTIONS)
 def test_no_neighbour_is_better(name, x64):
     h, value = FUNCTIONS[name]
@@ -67,6 +68,7 @@ def test_no_neighbour_is_better(name, x64):
         np.testing.assert_allclose(h.value(jnp.asarray(u)), value(u), rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_what_is_inside_stays_and_what_is_outside_is_infinite(x64):
     v = jnp.array([0.2, 0.3, 0.5])
     for h in (Box(0.0, 1.0), Ball(1.0), Ball(1.0, np.zeros(3)), Simplex()):
@@ -76,6 +78,7 @@ def test_what_is_inside_stays_and_what_is_outside_is_infinite(x64):
         assert np.isnan(float(h.value(v.at[1].set(jnp.nan))))
 
 
+@pytest.mark.slow
 def test_groups_of_a_matrix():
     v = jnp.array([[3.0, 4.0], [0.3, 0.4]])
     np.testing.assert_allclose(GroupL2(1.0)(v, 1.0), [[2.4, 3.2], [0.0, 0.0]], rtol=1e-6)
@@ -88,6 +91,7 @@ def test_groups_of_a_matrix():
     np.testing.assert_array_equal(GroupL2(1.0)(jnp.zeros((2, 2)), 0.0), jnp.zeros((2, 2)))
 
 
+@pytest.mark.slow
 def test_leaves_are_one_vector_for_balls_and_the_simplex(x64):
     vector = np.array([3.0, -4.0, 12.0, 0.5])
     tree = {"a": jnp.asarray(vector[:2]), "b": jnp.asarray(vector[2:])}
@@ -107,6 +111,7 @@ def test_bounds_and_centers_with_the_structure_of_the_points():
             h(tree, 1.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("h", [value[0] for value in FUNCTIONS.values()], ids=list(FUNCTIONS))
 def test_nan_stays_and_dtypes_are_kept(h):
     v = jnp.array([0.5, jnp.nan, 0.1, 0.0, 0.0, 0.3])
@@ -130,6 +135,7 @@ def test_moduli_of_complex_entries():
             h(jnp.array([1j]), 1.0)
 
 
+@pytest.mark.slow
 def test_a_step_without_weight_is_no_step():
     v = jnp.array([0.0, 2.0, -1.0])
     for h in (L1(0.0), GroupL2(0.0)):
@@ -157,6 +163,7 @@ def test_bad_input(make, words):
         make()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["box", "ball", "moved ball", "simplex"])
 def test_no_point_of_the_set_is_lower_along_a_direction(name, x64):
     """⟨g, s⟩ of the oracle's point, which is in the set, against that of many others in it."""
@@ -170,6 +177,7 @@ def test_no_point_of_the_set_is_lower_along_a_direction(name, x64):
         assert g @ s <= (others @ g).min() + 1e-12
 
 
+@pytest.mark.slow
 def test_the_linear_oracle_sees_all_leaves_as_one():
     g = {"a": jnp.array([1.0, -2.0]), "b": jnp.array([[3.0, -5.0]])}
     corner = Simplex().lmo(g)
@@ -180,6 +188,7 @@ def test_the_linear_oracle_sees_all_leaves_as_one():
     )
 
 
+@pytest.mark.slow
 def test_rows_are_projected_one_by_one(x64):
     draw = np.random.default_rng(0)
     for scale in (0.01, 1.0, 1e3):

@@ -30,6 +30,7 @@ LIKE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", LIKE)
 def test_points_are_uniform_in_the_ball(case):
     like, n = LIKE[case]
@@ -48,6 +49,7 @@ def test_points_are_uniform_in_the_ball(case):
     assert np.all(np.abs(points.T @ points / TRIALS - variance * np.eye(n)) < 5 * 2 * variance / np.sqrt(TRIALS))
 
 
+@pytest.mark.slow
 def test_the_direction_does_not_depend_on_the_length():
     points = coordinates(jax.jit(jax.vmap(lambda key: uniform_ball(key, np.zeros(3), 1.0)))(KEYS))
     lengths = np.linalg.norm(points, axis=1)
@@ -55,6 +57,7 @@ def test_the_direction_does_not_depend_on_the_length():
     assert abs(correlation) < 5 / np.sqrt(TRIALS)
 
 
+@pytest.mark.slow
 def test_shapes_and_types_are_kept():
     like = {"a": jnp.zeros((2, 3), jnp.bfloat16), "b": jnp.zeros(2, jnp.complex64), "c": jnp.zeros((), jnp.float32)}
     point = uniform_ball(jax.random.key(0), like, 1.0)
@@ -62,6 +65,7 @@ def test_shapes_and_types_are_kept():
     assert all(np.any(np.asarray(leaf) != 0) for leaf in jax.tree.leaves(point))
 
 
+@pytest.mark.slow
 def test_the_radius_scales_the_point_and_the_key_decides_it():
     key = jax.random.key(5)
     small, large = (uniform_ball(key, np.zeros(4), r) for r in (1e-12, 1.0))
@@ -70,6 +74,7 @@ def test_the_radius_scales_the_point_and_the_key_decides_it():
     assert not np.array_equal(large, uniform_ball(jax.random.key(6), np.zeros(4), 1.0))
 
 
+@pytest.mark.slow
 def test_unit_vectors_are_uniform_on_the_sphere(dtype):
     vectors = np.asarray(jax.jit(jax.vmap(lambda key: unit_vector(key, 3, dtype)))(KEYS))
     assert vectors.dtype == dtype
@@ -79,6 +84,7 @@ def test_unit_vectors_are_uniform_on_the_sphere(dtype):
         assert scipy.stats.kstest(column, "uniform", args=(-1, 2)).pvalue > 0.01
 
 
+@pytest.mark.slow
 def test_a_unit_vector_on_the_line_has_both_signs():
     signs = np.asarray(jax.vmap(lambda key: unit_vector(key, 1, jnp.float64))(KEYS))
     assert set(signs.ravel()) == {-1.0, 1.0}

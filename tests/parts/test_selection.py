@@ -17,6 +17,7 @@ def at_least_the_kth(a, k, axis):
     return np.abs(np.asarray(a, np.float64)) >= kth
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("axis", [0, 1])
 @pytest.mark.parametrize("k", [1, 2, 7, 12])
 def test_the_k_largest(dtype, axis, k):
@@ -29,6 +30,7 @@ def test_the_k_largest(dtype, axis, k):
     np.testing.assert_array_equal(np.sum(np.abs(a) >= t, axis=axis), k)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 def test_ties_are_all_kept(x32, dtype):
     a = jnp.asarray(np.random.default_rng(1).integers(-3, 4, (12, 12)), dtype)  # many zeros, too
@@ -42,18 +44,21 @@ def test_zeros_and_more_than_there_are(x32):
     assert np.all(np.abs(a) >= find(a, 13, 1))
 
 
+@pytest.mark.slow
 def test_nan_and_infinity_are_the_largest(x32):
     a = jnp.asarray([[1.0, -jnp.inf, 0.5, 2.0], [jnp.nan, 3.0, 1.0, 2.0]])
     t = threshold_of_largest(a, 2, 1)
     np.testing.assert_array_equal(~(np.abs(a) < t), [[False, True, False, True], [True, True, False, False]])
 
 
+@pytest.mark.slow
 def test_lanes_of_a_batch_are_independent(x64):
     a = jnp.asarray(np.random.default_rng(3).standard_normal((3, 5, 8)))
     batched = jax.vmap(lambda a: threshold_of_largest(a, 3, 1))(a)
     np.testing.assert_array_equal(batched, jnp.stack([find(lane, 3, 1) for lane in a]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("k", [0, 1, 9, 20, 35, 36])
 def test_exactly_k_of_all_arrays_together(x32, k):
     rng = np.random.default_rng(4)
@@ -68,6 +73,7 @@ def test_exactly_k_of_all_arrays_together(x32, k):
         )
 
 
+@pytest.mark.slow
 def test_ties_are_counted_across_the_blocks_of_large_arrays(x32):
     rng = np.random.default_rng(5)
     arrays = [np.float32(rng.integers(-4, 5, shape)) for shape in ((300, 500), (2**16,))]
@@ -77,6 +83,7 @@ def test_ties_are_counted_across_the_blocks_of_large_arrays(x32):
         np.testing.assert_array_equal(np.flatnonzero(np.concatenate(masks, axis=None)), np.sort(order[:k]))
 
 
+@pytest.mark.slow
 def test_no_array_is_copied(x32):
     array = jax.ShapeDtypeStruct((1000, 5000), jnp.float32)
     assert jax.jit(largest_of_all).lower([array], 7).compile().memory_analysis().temp_size_in_bytes < 2 * array.size

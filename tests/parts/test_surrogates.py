@@ -8,6 +8,7 @@ import pytest
 from fallline.parts.surrogates import bernoulli_alternatives, normal_alternatives, score_surrogate
 
 
+@pytest.mark.slow
 def test_the_score_surrogate_has_the_right_derivatives_of_three_orders():
     def mean(p):  # of p² z for a coin z, which is p³
         law = jnp.stack([1 - p, p])
@@ -18,10 +19,12 @@ def test_the_score_surrogate_has_the_right_derivatives_of_three_orders():
         mean = jax.grad(mean)
 
 
+@pytest.mark.slow
 def test_the_baseline_is_subtracted_in_the_gradient_only():
     assert jax.value_and_grad(lambda t: score_surrogate(5.0, 2 * t, 4 * t))(1.0) == (5.0, 2.0)
 
 
+@pytest.mark.slow
 def test_both_sides_of_a_coin_give_the_exact_derivative():
     def term(p):
         sides, results = jnp.arange(2), jnp.array([2.0, 7.0])

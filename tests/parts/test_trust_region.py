@@ -11,6 +11,7 @@ from fallline.parts.trust_region import boundary_step, decrease_of, next_radius
 solve = jax.jit(boundary_step)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("eigenvalues", "slopes", "radius"),
     [
@@ -37,11 +38,13 @@ def test_step_is_the_minimum_within_the_radius(eigenvalues, slopes, radius, x64)
     assert -decrease_of(step, lam, c) <= best + 0.025 * abs(best) + 1e-9
 
 
+@pytest.mark.slow
 def test_flat_directions_do_not_divide_by_zero(x64):
     step, _ = solve(np.zeros(2), np.array([3.0, 4.0]), 2.0, 1e-300)
     np.testing.assert_allclose(step, [-1.2, -1.6], rtol=0.02)
 
 
+@pytest.mark.slow
 def test_radius_follows_the_ratio(x64):
     def after(ratio, change=0.0, on_boundary=True):
         return float(next_radius(*map(jnp.asarray, (1.0, 1.0, on_boundary, ratio, -1.0, change))))

@@ -45,6 +45,7 @@ def test_graphs_have_no_cycle_and_the_update_sees_the_graph_and_probabilities_th
     assert played.actions.max() == 1
 
 
+@pytest.mark.slow
 def test_the_graph_learns_to_tell_the_card_and_annealing_takes_that_away(x32):
     """Independent agents earn 2/3. Over 32 episodes, 0.85 is three standard errors above that."""
     free, annealed = (
@@ -57,6 +58,7 @@ def test_the_graph_learns_to_tell_the_card_and_annealing_takes_that_away(x32):
     np.testing.assert_array_equal(act(seen) != act(-seen), [False, False, True])
 
 
+@pytest.mark.slow
 def test_advantages_are_the_discounted_sums_of_their_errors(x64):
     rewards, values = np.random.default_rng(0).normal(size=(2, 6, 3))
     errors = rewards + 0.9 * np.vstack([values[1:], np.zeros(3)]) - values
@@ -64,6 +66,7 @@ def test_advantages_are_the_discounted_sums_of_their_errors(x64):
     np.testing.assert_allclose(jax.jit(advantages)(rewards, values, 0.9, 0.5), expected)
 
 
+@pytest.mark.slow
 def test_bad_input(x32):
     with pytest.raises(InputError, match="graph: got the cycle"):
         train(CARDS, 1 - np.eye(3))

@@ -57,6 +57,7 @@ def test_gradient_and_hessian_product_are_unbiased_and_the_baseline_lowers_their
     assert np.all(variances[1] < variances[0] / 10)
 
 
+@pytest.mark.slow
 def test_the_hessian_term_of_the_solver_keeps_its_direction_at_the_gradient(x64):
     """The gradient changes by more than 0.03 in the first step; a third of that would be left without the term."""
     solver = policy_gradient(0.3, "n-harpg", "paper", episodes=200_000, baseline=False)
@@ -121,6 +122,7 @@ def ladder(rewards):
     return Environment(ground, jax.tree_util.Partial(climb, jnp.asarray(rewards, np.float32)), 2, 20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unit", [1e-6, 1, 1e6])
 def test_the_first_call_learns_in_any_unit_and_does_not_call_its_best_return_a_stall(unit, x32):
     solution = train(ladder(unit * np.arange(21)), steps=600, every=2)

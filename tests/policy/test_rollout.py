@@ -8,6 +8,7 @@ from fallline import minimize
 from fallline.policy import Environment, Policy, PolicyProblem, policy_gradient
 
 
+@pytest.mark.slow
 def test_nothing_counts_after_the_end_of_an_episode_even_if_it_is_nan(x32):
     def reset(key):
         return jnp.ones(1), jax.random.randint(key, (), 1, 5)
@@ -27,6 +28,7 @@ def test_nothing_counts_after_the_end_of_an_episode_even_if_it_is_nan(x32):
     assert abs(solution.calls.environment_step - 2500) < 4 * np.sqrt(1250)
 
 
+@pytest.mark.slow
 def test_gaussian_actions_have_the_law_of_their_log_probabilities(x32):
     still = Environment(lambda key: (0.0, ()), lambda key, state, action: (0.0, (), 0.0, False), (2,), 100)
     problem, policy = PolicyProblem(still), Policy(still)

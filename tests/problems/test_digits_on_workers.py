@@ -16,6 +16,7 @@ def softmax_losses(x, pixels, labels):
     return np.log(np.exp(scores).sum(axis=1)) - scores[np.arange(len(labels)), labels]
 
 
+@pytest.mark.slow
 def test_the_value_is_numpys_mean_over_the_images_that_were_dealt_out(dtype):
     made = digits_on_workers(workers=4, hidden=5)
     x = made.start(jax.random.key(0))
@@ -32,6 +33,7 @@ def test_sorted_by_label_a_worker_has_few_of_them():
     assert min(len(set(share)) for share in np.asarray(digits_on_workers(workers=9).problem.data[1])) == 10
 
 
+@pytest.mark.slow
 def test_a_method_in_rounds_learns_them():
     made = digits_on_workers()
     run = fl.minimize(made.problem, made.start(jax.random.key(0)), fl.distributed.double_squeeze(0.3), steps=300, key=0)

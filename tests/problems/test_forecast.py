@@ -14,6 +14,7 @@ def table(folder, growth):
     return str(folder / "sales.csv")
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Do not trust the intervals")
 @pytest.mark.parametrize(("growth", "ending"), [(1, Ending.CONVERGED), (1.02, Ending.POOR_FIT)])
 def test_noise_that_grows_is_a_poor_fit(tmp_path, growth, ending):

@@ -30,6 +30,7 @@ def table(tmp_path):
     return str(tmp_path / "a.npz"), matrix, known
 
 
+@pytest.mark.slow
 def test_the_intensities_of_a_photograph_are_those_of_numpy(photo, dtype):
     file, image = photo
     made = coded_diffraction(file, loss="intensity", patterns=3, seed=5)
@@ -46,6 +47,7 @@ def test_the_intensities_of_a_photograph_are_those_of_numpy(photo, dtype):
     np.testing.assert_array_equal(made.view(image, -image)["recovered"], image)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", ["intensity", "truncated-poisson", "amplitude", "reweighted_amplitude"])
 def test_every_loss_recovers_a_photograph(loss, photo, x64):
     file, image = photo
@@ -68,6 +70,7 @@ def test_missing_entries_of_a_file(table, x64):
     assert "relative error of entries held back" not in missing_entries(file, rank=2, held_out=0.0).measure(solution.x)
 
 
+@pytest.mark.slow
 def test_a_digit_is_recovered_from_its_magnitudes(dtype):
     made = phase_retrieval(seed=2)
     solution = fl.minimize(made.problem, made.start(KEY), made.solver, steps=500, stop=made.stop)
@@ -75,6 +78,7 @@ def test_a_digit_is_recovered_from_its_magnitudes(dtype):
     assert made.measure(solution.x)["relative error of the digit"] < (1e-5 if dtype == np.float32 else 1e-7)
 
 
+@pytest.mark.slow
 def test_the_scene_is_the_default(dtype):
     made = missing_entries()
     assert made.problem.op.shape == (3600, 200) and made.problem.y.dtype == dtype

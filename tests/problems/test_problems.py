@@ -44,6 +44,7 @@ MEASURED = ("coded-diffraction", "color-transfer", "land-cover", "missing-entrie
 FUNCTIONS = [name for name in PROBLEMS if name not in (*MEASURED, "clients", "forecast", "digits-on-workers")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FUNCTIONS)
 def test_a_start_has_a_finite_value_and_gradient(name, dtype):
     built = instance(name)
@@ -115,6 +116,7 @@ def optimal_weights(rank, mix=None):
     return {"encode": components.T @ mix, "decode": np.linalg.inv(mix) @ components}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rank", [2, 20])
 def test_the_autoencoder_meets_its_bound_at_the_principal_components(x64, rank):
     # Eckart and Young: the least error is the sum of the squared singular values beyond the rank.
@@ -130,6 +132,7 @@ def test_the_autoencoder_meets_its_bound_at_the_principal_components(x64, rank):
         assert abs(built.measure(x)["relative distance to the optimum"]) < 1e-12
 
 
+@pytest.mark.slow
 def test_the_autoencoder_is_the_reconstruction_error_of_all_digits(x64):
     # The objective uses a triangular factor of 64 rows in place of the 1,797.
     built = linear_autoencoder(3)
@@ -146,6 +149,7 @@ def test_an_autoencoder_of_full_rank_has_no_error(x64):
     assert built.measure(x) == {"distance to the optimum": 0.0}
 
 
+@pytest.mark.slow
 def test_the_tangents_of_the_autoencoder_leave_the_value_alone(x64):
     built = linear_autoencoder(3)
     x = jax.tree.map(lambda a: 3 * a, built.start(KEY))
@@ -192,6 +196,7 @@ def test_a_widened_optimum_is_a_saddle_towards_the_next_component(x64):
 # --- the others -----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_saddle(x64):
     built = saddle(dimension=6, curvature=2.25)
     x0 = built.start(KEY)
@@ -208,6 +213,7 @@ def test_the_saddle(x64):
     assert built.measure(np.zeros(6))["distance to the nearest minimizer"] == 1.5
 
 
+@pytest.mark.slow
 def test_rosenbrock(x64):
     built = rosenbrock(5)
     x0 = np.asarray(built.start(KEY))
@@ -255,6 +261,7 @@ def test_the_classifier_is_cross_entropy_with_decay(x64):
     assert tanh_classifier(4).problem.lower_bound is None
 
 
+@pytest.mark.slow
 def test_the_classifier_measures_how_many_digits_are_right(x64):
     # All weights zero but one bias: everything is called a 3.
     x = jax.tree.map(jnp.zeros_like, tanh_classifier(2).start(KEY))
@@ -287,6 +294,7 @@ def test_a_widened_classifier_computes_the_same_function_and_cannot_grow_by_itse
 # --- options --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_options_are_found_by_name(x32):
     assert options("linear-autoencoder") == {"rank": 10, "scale": 0.1}
     assert options("gaussian-phase-retrieval") == {"measurements": 500, "dimension": 50, "seed": 0}
@@ -296,6 +304,7 @@ def test_options_are_found_by_name(x32):
     assert deviations == pytest.approx([0.1, 0.2], rel=0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "message"),
     [

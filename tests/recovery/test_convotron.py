@@ -29,6 +29,7 @@ def test_patches():
     ]
 
 
+@pytest.mark.slow
 def test_first_steps_in_numpy(x64):
     problem = OneFilter(X, outputs(X, PLACES, W, 0.1), 3, stride=2, leak=0.1)
     run = minimize(problem, np.zeros(3), Convotron(0.5, 0.0), steps=4, stop=None)
@@ -40,6 +41,7 @@ def test_first_steps_in_numpy(x64):
     np.testing.assert_allclose(run.x, w, rtol=1e-10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shape", "options", "leak"),
     [
@@ -76,6 +78,7 @@ def test_the_moments_give_the_same_filter():
     np.testing.assert_allclose(convotron(*both, 3, stride=2).x, closed, atol=1e-3)
 
 
+@pytest.mark.slow
 def test_noise_is_averaged_away_and_said():
     y = outputs(X, PLACES, W) + 0.1 * RNG.standard_normal(2000)
     run = convotron(X, y, 3, stride=2, batch_size=10, steps=3000, noise=0.3)

@@ -58,6 +58,7 @@ def _formula(loss, a, y, z):
     return a.conj().T @ dual
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_complex", [False, True], ids=["real", "complex"])
 @pytest.mark.parametrize("loss", [Intensity, TruncatedPoisson, Amplitude, TruncatedAmplitude, ReweightedAmplitude])
 def test_gradients_are_the_papers_formulas(x64, loss, is_complex):
@@ -69,6 +70,7 @@ def test_gradients_are_the_papers_formulas(x64, loss, is_complex):
     np.testing.assert_allclose(gradient, expected, rtol=1e-12, atol=1e-13)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_complex", [False, True], ids=["real", "complex"])
 def test_the_mask_of_truncated_wirtinger_flow_is_the_papers(x64, is_complex):
     both = set()
@@ -82,6 +84,7 @@ def test_the_mask_of_truncated_wirtinger_flow_is_the_papers(x64, is_complex):
     assert both == {True, False}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_complex", [False, True], ids=["real", "complex"])
 @pytest.mark.parametrize("loss", [Intensity, Amplitude])
 def test_gradients_of_smooth_losses_are_finite_differences(x64, loss, is_complex):
@@ -107,6 +110,7 @@ def test_gradients_of_truncated_losses_are_finite_differences_while_the_mask_sta
     assert (ahead - behind) / 2e-7 == pytest.approx(np.real(np.vdot(gradient, direction)), rel=1e-6)
 
 
+@pytest.mark.slow
 def test_reverse_differentiation_gives_the_conjugate_and_the_library_turns_it(x64):
     """JAX's gradient of |z|² at 1 + 2i is 2 − 4i; the direction of ascent is 2 + 4i."""
     assert complex(jax.grad(lambda z: jnp.abs(z) ** 2)(jnp.asarray(1 + 2j))) == pytest.approx(2 - 4j)
@@ -116,6 +120,7 @@ def test_reverse_differentiation_gives_the_conjugate_and_the_library_turns_it(x6
     np.testing.assert_allclose(problem.value_and_gradient(jnp.asarray(z))[1], expected, rtol=1e-11)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", [Intensity, Amplitude, TruncatedAmplitude, ReweightedAmplitude, TruncatedPoisson])
 def test_gradients_over_masks_one_by_one_are_those_of_the_whole_matrix(x64, loss):
     op = coded_diffraction(jax.random.key(0), (3, 4), 5, octanary=True)
@@ -129,6 +134,7 @@ def test_gradients_over_masks_one_by_one_are_those_of_the_whole_matrix(x64, loss
     np.testing.assert_allclose(np.ravel(gradient), slope, rtol=1e-10, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", [Intensity, TruncatedPoisson, Amplitude, TruncatedAmplitude, ReweightedAmplitude])
 @pytest.mark.parametrize("is_complex", [False, True], ids=["real", "complex"])
 def test_no_nan_where_a_measurement_is_zero(x64, loss, is_complex):
@@ -183,6 +189,7 @@ def test_data_that_are_no_intensities_are_refused(x64, y, message):
         Recovery(Dense(np.eye(3)), y, loss=Intensity())
 
 
+@pytest.mark.slow
 def test_the_place_of_bad_data_is_named_in_all_its_indices(x64):
     op = coded_diffraction(jax.random.key(0), (2, 3), 4)
     y = np.ones((4, 2, 3))

@@ -55,6 +55,7 @@ CALLS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CALLS)
 def test_the_first_call_solves_it_and_says_so(name):
     call, error = CALLS[name]
@@ -101,6 +102,7 @@ def test_the_misfit_is_that_of_the_noise():
     np.testing.assert_allclose(magnitudes.misfit, expected, rtol=0.05)  # a sign may differ where |y| is small
 
 
+@pytest.mark.slow
 def test_the_misfit_by_hand_without_outliers():
     off = np.zeros(200)
     off[::5], off[1::5] = 40, 1e-3
@@ -119,6 +121,7 @@ def test_the_misfit_by_hand_without_outliers():
     assert table.misfit(exact) < 1e-5
 
 
+@pytest.mark.slow
 def test_inside_jit_the_ending_says_it_too():
     @jax.jit
     def ending(y):
@@ -139,6 +142,7 @@ UNITS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", UNITS)
 def test_the_units_of_the_data_change_nothing_but_the_answers_size(name):
     """By powers of 2 not even the rounding."""
@@ -148,12 +152,14 @@ def test_the_units_of_the_data_change_nothing_but_the_answers_size(name):
     np.testing.assert_allclose([run.misfit for run in runs], runs[0].misfit, rtol=0.3, atol=1e-7)
 
 
+@pytest.mark.slow
 def test_a_start_does_not_know_the_units_of_the_operator():
     runs = [fr.phase_retrieval(a * ROWS, LINEAR**2, "amplitude", steps=0) for a in (1.0, 2.0**-10, 2.0**10)]
     for run, a in zip(runs[1:], (2.0**-10, 2.0**10), strict=True):
         np.testing.assert_allclose(a * run.x, runs[0].x, rtol=1e-4, atol=1e-4)
 
 
+@pytest.mark.slow
 def test_symmetric_measurements_are_warned_of_wherever_two_factors_are_measured():
     symmetric = SQUARE + SQUARE.transpose(0, 2, 1)
     y = np.einsum("kij,ij->k", symmetric, LEFT @ LEFT.T)
@@ -199,6 +205,7 @@ def test_what_cannot_be_used_is_refused(call, said):
         call()
 
 
+@pytest.mark.slow
 def test_lists_and_whole_numbers_are_data():
     found = fr.recover(ROWS.tolist(), LINEAR.tolist())
     assert found.status.converged and off(found.x, SIGNAL) < 1e-5

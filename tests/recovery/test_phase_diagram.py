@@ -33,6 +33,7 @@ def test_the_rates_of_coins_are_their_probabilities():
     assert np.all(np.diff(found.rates, axis=0) >= 0)
 
 
+@pytest.mark.slow
 def test_each_cell_is_the_loop_over_its_keys():
     def trial(a, b, key):
         return jnp.sum(jax.random.normal(key, (3,))) > a - b
@@ -44,6 +45,7 @@ def test_each_cell_is_the_loop_over_its_keys():
             assert found.rates[i, j] == np.mean([bool(trial(a, b, key)) for key in keys])
 
 
+@pytest.mark.slow
 def test_keys_decide():
     def rates(key):
         return phase_diagram(lambda a, b, key: jax.random.uniform(key) < a, [0.3, 0.6], [0.0], seeds=50, key=key).rates
@@ -52,6 +54,7 @@ def test_keys_decide():
     assert np.any(rates(1) != rates(2))
 
 
+@pytest.mark.slow
 def test_a_grid_compiles_one_program_for_its_trials():
     traced = []
 
@@ -107,6 +110,7 @@ def test_axes_are_checked(name, axis):
         phase_diagram(lambda a, b, key: a > b, **axes)
 
 
+@pytest.mark.slow
 def test_trials_and_counts_are_checked():
     for trial in (lambda a, b, key: a, lambda a, b, key: jnp.array([True, False]), lambda a, b, key: jnp.int32(1)):
         with pytest.raises(InputError, match="trial.*one True or False"):

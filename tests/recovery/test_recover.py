@@ -40,12 +40,14 @@ def begun(run, **options):
     return run(steps=0, **options).x
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", STARTS)
 def test_names_of_starts_for_intensities(name):
     problem = Recovery(jnp.asarray(ROWS), jnp.asarray(INTENSITIES), loss=Amplitude())
     np.testing.assert_array_equal(begun(intensities, init=name), start(name)(problem, START_KEY))
 
 
+@pytest.mark.slow
 def test_names_of_starts_for_low_rank():
     problem = Recovery(Dense(jnp.asarray(ROWS), (4, 3)), jnp.asarray(LINEAR), TwoFactors(1))
     for name, begin in {"spectral": spectral, "signs": signs, "random": random(), "auto": spectral}.items():
@@ -53,6 +55,7 @@ def test_names_of_starts_for_low_rank():
             np.testing.assert_array_equal(got, want)
 
 
+@pytest.mark.slow
 def test_the_default_start_of_intensities_is_the_optimal_one():
     np.testing.assert_array_equal(begun(intensities), begun(intensities, init="optimal"))
     problem = Recovery(jnp.asarray(ROWS), jnp.asarray(INTENSITIES), loss=Amplitude())
@@ -81,6 +84,7 @@ def test_a_seed_is_a_key():
     np.testing.assert_array_equal(by_seed.x, by_key.x)
 
 
+@pytest.mark.slow
 def test_the_default_solver_is_gradient_descent_with_the_losses_step():
     x0 = jnp.asarray(SIGNAL + 0.1 * RNG.standard_normal(N))
     problem = Recovery(jnp.asarray(ROWS), jnp.asarray(INTENSITIES), loss=Amplitude())
@@ -100,12 +104,14 @@ def test_the_default_stop_is_relative_to_the_size_of_the_signal():
     assert default_stop(problem).describe() == f"gradient_norm({1e-8 * 1e3 * radius:g})"
 
 
+@pytest.mark.slow
 def test_other_rules_and_options_go_to_minimize():
     end = intensities(stop=fl.gradient_norm(1e-2), steps=500, record=("value",))
     assert end.gradient_norm <= 1e-2 and set(end.history) == {"value", "step"}
     assert intensities(stop=None, steps=7).steps == 7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("run", [intensities, low_rank])
 def test_the_signal_is_recovered(run):
     end = run(steps=500)
@@ -121,6 +127,7 @@ def test_the_signal_is_recovered(run):
     assert problem.distance(end.x, truth) < 1e-6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("run", "options", "said"),
     [
@@ -148,6 +155,7 @@ def test_negative_intensities_are_refused():
         recover(jnp.asarray(ROWS), jnp.asarray(INTENSITIES).at[4].set(-1.0), loss=Intensity())
 
 
+@pytest.mark.slow
 def test_a_plain_linear_signal_starts_at_random_and_ends_at_least_squares(x64):
     draw = np.random.default_rng(0)
     rows = draw.normal(size=(60, 8))

@@ -38,6 +38,7 @@ def resume(folder, **call):
     return found, " ".join(str(w.message) for w in said if str(w.message).startswith("checkpoint"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("release", "name"), STORED)
 def test_a_resumed_run_agrees_with_an_unbroken_one(release, name, tmp_path):
     call = {**RUNS, **DEFAULT_SOLVER}[name]() | {"steps": 12 if name in RUNS else 1000}
@@ -58,6 +59,7 @@ def test_a_resumed_run_agrees_with_an_unbroken_one(release, name, tmp_path):
         np.testing.assert_allclose(resumed.history["value"], unbroken.history["value"], rtol=1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize(
     ("change", "part"),

@@ -176,6 +176,7 @@ def test_the_released_interface_holds(release, package):
     assert not broken, "\n".join(broken)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("line", COMMANDS)
 def test_the_released_flags_hold(line):
     from fallline.cli.commands import app

@@ -90,6 +90,7 @@ def test_a_script_sees_the_warning_and_import_loads_no_method():
     assert "<string>:3: DeprecationWarning: the module fallline.recovery.matrix_completion" in done.stderr
 
 
+@pytest.mark.slow
 def test_a_method_at_the_top_level():
     with deprecated("fallline.diffgrad is deprecated; use fallline.descent.diffgrad"):
         update = fl.diffgrad(0.1)
@@ -98,6 +99,7 @@ def test_a_method_at_the_top_level():
     np.testing.assert_allclose(step, -0.1 / (1 + np.exp(-1)), rtol=1e-4)
 
 
+@pytest.mark.slow
 def test_the_inner_loop_by_its_old_name():
     with deprecated("use fallline.core.loop.run"):
         from fallline.core.loop import minimize
@@ -274,6 +276,7 @@ def test_solvers_and_options_of_the_command():
         assert choose_solver("target-surrogate", {"eta": 0.25}, 0).step_size == 0.25
 
 
+@pytest.mark.slow
 def test_the_keys_of_show(capsys):
     assert main(["show", "diffgrad", "--json"]) == 0
     shown = json.loads(capsys.readouterr().out)
@@ -284,6 +287,7 @@ def test_the_keys_of_show(capsys):
     assert shown["departures"].startswith("Departures: none")
 
 
+@pytest.mark.slow
 def test_a_checkpoint_is_loaded_by_its_header(tmp_path):
     checkpoint = fl.Checkpoint(tmp_path)
     checkpoint.save(3, {"x": np.arange(2.0)}, {"run": "a"})

@@ -35,6 +35,7 @@ def lines(svg):
     return [np.array(re.findall(r"[ML] (\S+) (\S+)", d), np.float64) for d in curves]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "bound", "logarithmic"),
     {
@@ -64,6 +65,7 @@ def test_the_axis_is_logarithmic_where_that_shows_more(value, bound, logarithmic
     assert "gradient norm" in texts and "step" in texts
 
 
+@pytest.mark.slow
 def test_an_exponential_is_a_line_from_corner_to_corner():
     svg = figures.history(record(np.exp(-N / 5.0)), 0.0)
     curve = lines(svg)[0]
@@ -73,6 +75,7 @@ def test_an_exponential_is_a_line_from_corner_to_corner():
     assert np.max(np.abs(distances)) < 0.5
 
 
+@pytest.mark.slow
 def test_values_beyond_what_an_axis_can_hold_are_left_out():
     value = np.array([1.0, 1e20, 1e40, 1e200])
     curve = lines(figures.history(record(value, N[:4]), None))[0]
@@ -82,6 +85,7 @@ def test_values_beyond_what_an_axis_can_hold_are_left_out():
     assert panel[-1, 0] - curve[-1, 0] == pytest.approx(third, rel=1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rows", [1, 2])
 def test_few_records_are_marked(rows):
     svg = figures.history(record(np.array([3.0, 1.0])[:rows], N[:rows]), None)
@@ -94,12 +98,14 @@ def test_ticks_are_at_whole_steps():
     assert ticks == ["0", "1", "2"]
 
 
+@pytest.mark.slow
 def test_every_recorded_quantity_has_a_panel():
     svg = figures.history({**record(np.exp(-N)), "since_noise": N % 7}, None)
     assert {"value", "gradient norm", "since noise"} <= set(labels(svg))
     assert len(lines(svg)) == 3
 
 
+@pytest.mark.slow
 def test_a_figure_is_the_same_bytes_again():
     assert figures.history(record(np.exp(-N)), None) == figures.history(record(np.exp(-N)), None)
 
@@ -148,6 +154,7 @@ def value_at(svg, points):
     return cost, 10.0 ** (p0 + (points[:, 1] - y0) * (p1 - p0) / (y1 - y0))
 
 
+@pytest.mark.slow
 def test_a_race_shows_the_median_of_the_keys_and_their_spread():
     # f = ½x², x_t = (1 − η)ᵗ x0: in logarithms a straight line over the cost t + 1, whatever the start.
     result = fl.race(lambda x: 0.5 * x**2, start, {"fast": sgd(0.5), "slow": sgd(0.2)}, cost=30, keys=(0, 1, 2))
@@ -162,11 +169,13 @@ def test_a_race_shows_the_median_of_the_keys_and_their_spread():
     assert len(re.findall("opacity: 0.25", svg)) == 2
 
 
+@pytest.mark.slow
 def test_a_single_key_has_no_band():
     result = fl.race(lambda x: 0.5 * x**2, 1.0, {"a": sgd(0.5)}, cost=10)
     assert "opacity: 0.25" not in figures.race(result, 0.0)
 
 
+@pytest.mark.slow
 def test_a_solver_that_ended_by_itself_has_a_dot_and_goes_on_dotted():
     solvers = {"ends": sgd(0.5), "goes on": sgd(0.01)}
     result = fl.race(lambda x: 0.5 * x**2, 1.0, solvers, cost=100, stop=fl.gradient_norm(2.0**-10))
@@ -178,6 +187,7 @@ def test_a_solver_that_ended_by_itself_has_a_dot_and_goes_on_dotted():
     assert len(re.findall(rf'<use [^>]*style="fill: {figures.INK[0]}', svg)) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fn", "bound", "logarithmic"),
     {
@@ -196,6 +206,7 @@ def test_a_race_s_axis_is_logarithmic_where_that_shows_more(fn, bound, logarithm
     assert ("lowest value so far − lower bound" in labels(svg)) == (bound is not None)
 
 
+@pytest.mark.slow
 def test_what_reaches_its_bound_leaves_the_picture_downwards():
     def fn(x):
         return jnp.where(x > 0.1, x**2, 0.0)
@@ -213,6 +224,7 @@ def test_a_long_race_is_thinned_out():
     assert costs[:20].tolist() == list(range(1, 21)) and np.max(np.diff(costs)) <= 20_000 / 299 + 1
 
 
+@pytest.mark.slow
 def test_nobody_finite_is_a_picture_too():
     result = fl.race(lambda x: jnp.log(x), -1.0, {"a": sgd(0.1)}, cost=5)
     ET.fromstring(figures.race(result, None))
@@ -231,6 +243,7 @@ def test_images_show_signs_in_red_and_blue_and_zero_in_white():
     assert white[0] > 0.95
 
 
+@pytest.mark.slow
 def test_images_stand_side_by_side_under_their_titles():
     svg = figures.images({"first": np.eye(2), "all zero": np.zeros((2, 2))})
     assert [text for text in labels(svg) if text in ("first", "all zero")] == ["first", "all zero"]
@@ -238,6 +251,7 @@ def test_images_stand_side_by_side_under_their_titles():
     assert pixels(svg)[1][..., :3] == pytest.approx(pixels(svg)[1][0, 0, 0], abs=0.01)
 
 
+@pytest.mark.slow
 def test_photographs_have_a_scale_that_outliers_do_not_wash_out():
     """A slope from 0 to 1 keeps its greys beside a few entries of 1000 and what is missing; a bar tells the numbers."""
     slope = np.tile(np.linspace(0, 1, 50), (50, 1))

@@ -62,6 +62,7 @@ def section(page, heading):
     return next(part for part in page.split("<section>") if f"<h2>{heading}</h2>" in part)
 
 
+@pytest.mark.slow
 def test_the_folder_holds_page_evidence_and_figures(written):
     assert {path.name for path in written.iterdir()} == {"index.html", "evidence.json", "first.svg"}
     found = json.loads((written / "evidence.json").read_text())
@@ -100,6 +101,7 @@ def test_every_check_has_a_row_with_value_threshold_and_outcome(written):
     ]
 
 
+@pytest.mark.slow
 def test_a_figure_is_drawn_from_the_evidence_alone(written):
     svg = (written / "first.svg").read_text()
     ET.fromstring(svg)

@@ -39,6 +39,7 @@ def test_each_cell_has_the_shade_of_its_rate():
     assert np.all(np.diff(luminance) > 0)  # readable without colors
 
 
+@pytest.mark.slow
 def test_the_line_runs_to_the_left_of_the_first_cell_that_reaches_the_rate():
     _, axes = drawn()
     values, edges, _ = borders(axes)[0]

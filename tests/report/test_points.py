@@ -51,6 +51,7 @@ def test_bfloat16_comes_back_through_float32(tmp_path):
     assert back.dtype == jnp.bfloat16 and np.array_equal(back, np.asarray(x))
 
 
+@pytest.mark.slow
 def test_a_model_keeps_what_is_no_parameter(tmp_path):
     model = eqx.nn.MLP(2, 1, 3, 1, key=jax.random.key(0))
     other = eqx.nn.MLP(2, 1, 3, 1, key=jax.random.key(1))

@@ -91,6 +91,7 @@ def certificate():
         return fl.certify(made.problem, np.zeros(3))
 
 
+@pytest.mark.slow
 def test_the_page_needs_nothing_else(written, solved, certificate):
     reports.write_certificate(written, certificate, {**solved[2], **reports.environment()}, {"a": np.eye(2)})
     text = (written / "index.html").read_text()
@@ -104,6 +105,7 @@ def test_the_page_needs_nothing_else(written, solved, certificate):
     }  # fmt: skip
 
 
+@pytest.mark.slow
 def test_the_page_shows_how_the_run_ended(written, solved):
     solution, _, _ = solved
     rows = Page((written / "index.html").read_text()).rows
@@ -117,6 +119,7 @@ def test_the_page_shows_how_the_run_ended(written, solved):
     assert ("What was run", "tolerance") not in rows and ("What was run", "what is known") not in rows
 
 
+@pytest.mark.slow
 def test_text_is_escaped_and_the_command_can_be_copied(written):
     page = Page((written / "index.html").read_text())
     assert page.rows["What was run", "problem"] == "a <valley> & more"
@@ -124,6 +127,7 @@ def test_text_is_escaped_and_the_command_can_be_copied(written):
     assert "fallline solve 'my file.py:f' --with adam" in page.text
 
 
+@pytest.mark.slow
 def test_the_page_names_the_files_that_are_there(written):
     rows = Page((written / "index.html").read_text()).rows
     named = {name for heading, name in rows if heading == "Files"}
@@ -141,6 +145,7 @@ def test_the_certificate_joins_the_page_with_the_way_out(written, solved, certif
     assert found["decrease"] == 0.25 and found["residual"] is not None
 
 
+@pytest.mark.slow
 def test_no_section_is_empty(written, tmp_path_factory, solved, certificate):
     alone = tmp_path_factory.mktemp("alone")
     reports.write_certificate(alone, certificate, {**solved[2], **reports.environment()}, {})
@@ -152,6 +157,7 @@ def test_no_section_is_empty(written, tmp_path_factory, solved, certificate):
             assert re.search(r"<(p|tr|figure|pre)\b", section)
 
 
+@pytest.mark.slow
 def test_run_json_reads_again(written, solved):
     solution, _, about = solved
     found = reports.read_run(written)
@@ -188,6 +194,7 @@ def test_only_a_new_or_empty_folder_is_written_to(tmp_path):
         reports.check_folder(tmp_path / "a")
 
 
+@pytest.mark.slow
 def test_the_report_of_the_same_kept_run_may_be_written_again(solved, certificate, tmp_path):
     folder, kept = tmp_path / "r", tmp_path / "kept"
     folder.mkdir()
@@ -239,6 +246,7 @@ def test_a_page_s_parts_come_in_order(tmp_path):
     assert places == sorted(places)
 
 
+@pytest.mark.slow
 def test_other_oracles_cost_what_the_problem_says():
     rows = np.linspace(-1, 1, 20, dtype=np.float32).reshape(10, 2)
     problem = fl.FiniteSum(lambda x, batch: (batch @ x - 1) ** 2, rows)

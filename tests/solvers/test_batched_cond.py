@@ -13,6 +13,7 @@ def scaled_above(x, limit):
     return rarely(x > limit, lambda x, factor: factor * x, -x, x, limit)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [-2.0, 94.0, 200.0], ids=["all", "five", "none"])
 def test_it_is_where_alone_in_a_batch_and_in_a_batch_of_batches(limit):
     expected, batch = np.where(limit < X, limit * X, -X), jax.vmap(scaled_above, (0, None))
@@ -21,6 +22,7 @@ def test_it_is_where_alone_in_a_batch_and_in_a_batch_of_batches(limit):
     np.testing.assert_array_equal(jax.vmap(batch, (0, None))(X.reshape(2, 50), limit).ravel(), expected)
 
 
+@pytest.mark.slow
 def test_members_that_do_not_need_it_are_not_computed():
     seen = set()
 

@@ -18,6 +18,7 @@ def squares(x, a):
     return jnp.sum((x - a) ** 2)
 
 
+@pytest.mark.slow
 def test_bounds_equations_and_inequalities_together(x64):
     found = fl.minimize(  # problem 71 of Hock and Schittkowski
         lambda x: x[0] * x[3] * (x[0] + x[1] + x[2]) + x[2],
@@ -32,6 +33,7 @@ def test_bounds_equations_and_inequalities_together(x64):
     assert "held by x[0] (slope 1.1)" in str(found)
 
 
+@pytest.mark.slow
 def test_projections_on_the_simplex(x64):
     """One call for many points, as SciPy's SLSQP finds them one at a time."""
     points = np.random.default_rng(0).standard_normal((5, 4))
@@ -47,6 +49,7 @@ def _on_the_simplex(a):
     return fl.minimize(squares, jnp.full(4, 0.25), args=(a,), lower=0, constraints=sums_to_one)
 
 
+@pytest.mark.slow
 def test_derivatives_follow_the_solution(x64):
     """x = a + (a₀a₁ − a₀ − a₁)/2, so that x₀ = (a₀ − a₁ + a₀a₁)/2."""
 
@@ -57,6 +60,7 @@ def test_derivatives_follow_the_solution(x64):
     np.testing.assert_allclose(jax.grad(first)(jnp.array([1.0, 3.0])), [2, 0], atol=1e-9)
 
 
+@pytest.mark.slow
 def test_derivatives_follow_without_constraints_too(x64):
     """The minimum of (x − a²)² is a², and where the bound holds, it does not move."""
     slope = jax.grad(lambda a, low: fl.minimize(squares, np.ones(1), args=(a**2,), lower=low).x[0])
@@ -97,6 +101,7 @@ def test_a_batch_keeps_nothing_as_long_as_the_step_limit(x64):
     assert sum(leaf.size for leaf in jax.tree.leaves(found)) < 1000
 
 
+@pytest.mark.slow
 def test_a_saddle_along_the_constraint_is_left(x64):
     """On the unit circle x₀² + 2x₁² has its maxima at (0, ±1)."""
     found = fl.minimize(lambda x: x[0] ** 2 + 2 * x[1] ** 2, [0.0, 1.0], constraints=lambda x: x @ x - 1)
@@ -122,6 +127,7 @@ def test_equations_alone_take_the_steps_of_the_augmented_lagrangian_in_any_units
         np.testing.assert_allclose(found.x, [1, 0], atol=1e-7)
 
 
+@pytest.mark.slow
 def test_members_of_a_batch_that_newtons_method_fails_on_reach_a_minimum_too(x64):
     """The second start is a maximum, the third leads to one, and at the last the equation has no slope."""
     found = jax.vmap(_on_the_circle)(np.array([[2.0, 0.5], [0, 1], [0, 3], [1e-9, 0]]))
@@ -143,6 +149,7 @@ def test_both_methods_share_a_budget_and_a_checkpoint(x64, tmp_path):
     np.testing.assert_array_equal(resumed.x, whole.x)
 
 
+@pytest.mark.slow
 def test_without_a_certificate_only_minima_have_converged_in_32_bits():
     """All minima are at (±1, ±1, ±1), or, for a constant, on the sphere through these."""
     far = [1e3, 2e3, 3e3]
@@ -163,6 +170,7 @@ def test_without_a_certificate_only_minima_have_converged_in_32_bits():
     np.testing.assert_allclose(found[3].x @ found[3].x, 3, atol=3e-3)
 
 
+@pytest.mark.slow
 def test_constraints_that_contradict_or_repeat(x64):
     def rows(last):
         return lambda x: [x[0] + x[1] - 1, 2 * x[0] + 2 * x[1] - last]
@@ -190,6 +198,7 @@ def test_a_bound_that_is_only_just_met_in_32_bits():
     np.testing.assert_allclose(found.x, [0, 0, 1], atol=2e-3)  # values in 32 bits do not tell more
 
 
+@pytest.mark.slow
 def test_units_of_points_and_inequalities_do_not_matter_in_32_bits():
     """On a circle of radius r, x₀ + 2x₁ is lowest at −r (1, 2) / √5; so it is within it, from its middle."""
     lowest, unit = -np.array([1, 2]) / 5**0.5, 1e6
@@ -203,6 +212,7 @@ def test_units_of_points_and_inequalities_do_not_matter_in_32_bits():
         np.testing.assert_allclose(found.x / size, lowest, atol=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nothing", [(), []])
 def test_an_empty_sequence_means_no_constraints(nothing):
     found = fl.minimize(lambda x: jnp.sum((x - 1) ** 2), np.zeros(2), constraints=nothing)

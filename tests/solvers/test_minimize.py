@@ -27,6 +27,7 @@ def valley(x):
 START = {"a": 1.0, "b": 1.0, "c": 1.0}
 
 
+@pytest.mark.slow
 def test_a_saddle_is_left(dtype):
     found = fl.minimize(saddle, np.zeros(2, dtype))
     assert found.status.converged
@@ -34,6 +35,7 @@ def test_a_saddle_is_left(dtype):
     np.testing.assert_allclose(np.abs(found.x), [0, np.sqrt(0.5)], atol=10 * np.finfo(dtype).eps ** 0.5)
 
 
+@pytest.mark.slow
 def test_a_curved_valley(dtype):
     found = fl.minimize(valley, np.array([-1.2, 1], dtype))
     assert found.status.converged
@@ -41,11 +43,13 @@ def test_a_curved_valley(dtype):
     np.testing.assert_allclose(found.x, 1, atol=10 * np.finfo(dtype).eps ** 0.5)
 
 
+@pytest.mark.slow
 def test_no_minimum_is_not_converged(x64):
     found = fl.minimize(lambda x: jnp.sum(jnp.exp(-x)), np.zeros(2), steps=30)
     assert not found.status.converged
 
 
+@pytest.mark.slow
 def test_two_gaussians_from_equal_means(x64):
     rng = np.random.default_rng(1)
     data = np.concatenate([rng.normal(-2, 1, 60), rng.normal(2, 1, 60)])
@@ -58,6 +62,7 @@ def test_two_gaussians_from_equal_means(x64):
     np.testing.assert_allclose(np.sort(found.x), [-2, 2], atol=0.4)
 
 
+@pytest.mark.slow
 def test_a_fit_is_that_of_curve_fit(x64):
     fit = fl.minimize(fl.Residuals(decay, TIMES, DECAY), START)
     values, covariance = scipy.optimize.curve_fit(
@@ -79,6 +84,7 @@ def test_a_fit_is_that_of_curve_fit(x64):
     assert np.isnan(held.uncertainty.standard_errors[2])
 
 
+@pytest.mark.slow
 def test_absolute_errors_and_outliers(x64):
     sigma = np.full(50, 0.1)
     fits = [
@@ -98,6 +104,7 @@ def test_absolute_errors_and_outliers(x64):
     assert abs(robust.x["b"] - 1.3) < 0.15
 
 
+@pytest.mark.slow
 def test_a_likelihood_has_errors_and_other_losses_have_none(x64):
     data = np.random.default_rng(3).exponential(2.0, 100)
 
@@ -110,6 +117,7 @@ def test_a_likelihood_has_errors_and_other_losses_have_none(x64):
     assert fl.minimize(negative_log_likelihood, np.array(1.0)).uncertainty is None
 
 
+@pytest.mark.slow
 def test_a_parameter_without_a_parabola_gets_an_interval(x64):
     """The profile of exp(a) is that of its logarithm, whose errors are known."""
     data = np.array([0.5, 1.5, 1.0, 3.0])
@@ -119,6 +127,7 @@ def test_a_parameter_without_a_parabola_gets_an_interval(x64):
     np.testing.assert_allclose([low, high], np.log([mean - spread, mean + spread]), rtol=1e-3)
 
 
+@pytest.mark.slow
 def test_inside_jit_and_vmap(x64):
     starts = np.array([[0.0, 0.0], [1.0, -0.5]])
     found = jax.vmap(lambda x: fl.minimize(saddle, x, steps=50))(starts)
@@ -149,6 +158,7 @@ def camel(x):
     return (4 - 2.1 * x[0] ** 2 + x[0] ** 4 / 3) * x[0] ** 2 + x[0] * x[1] + 4 * (x[1] ** 2 - 1) * x[1] ** 2
 
 
+@pytest.mark.slow
 def test_several_starts_find_all_minima(x64):
     starts = np.random.default_rng(0).uniform(-3, 3, (40, 2))
     found = fl.minimize(camel, np.array([2.0, 1.0]), starts=starts)
@@ -193,6 +203,7 @@ def test_many_coordinates(x64):
     np.testing.assert_allclose(4 * x**3 + 2 * (x - target), 0, atol=1e-7)
 
 
+@pytest.mark.slow
 def test_infinite_slope_at_a_bound(x64):
     found = fl.minimize(lambda x: x[0] + 2 * jnp.sqrt(x[0]) + (x[1] - 1) ** 2, np.ones(2) / 2, lower=0.0)
     assert found.certificate.is_minimum

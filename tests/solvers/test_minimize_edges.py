@@ -20,6 +20,7 @@ def line(p, x):
     return p[0] + p[1] * x
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_nonnegative_least_squares_ends_where_an_active_set_method_does(seed):
     random = np.random.default_rng(seed + 25)  # 30 and 33 once stopped 1e-17 beside a bound
@@ -38,6 +39,7 @@ def test_a_minimum_on_a_bound_or_close_to_it_is_no_kink(place):
     np.testing.assert_allclose(found.x, [1, place], atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "loss",
     [
@@ -56,6 +58,7 @@ def test_a_slope_beside_a_large_coordinate_is_seen():
     assert certificate.verdict is Verdict.NOT_STATIONARY
 
 
+@pytest.mark.slow
 def test_redundant_parameters_stay_where_they_are():
     x = np.linspace(0, 10, 60)
     y = 2 * x + np.sin(7 * x)
@@ -65,6 +68,7 @@ def test_redundant_parameters_stay_where_they_are():
     assert np.max(np.abs(found.x)) < 2 and int(found.steps) < 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("factor", [0.7, 1.9, 3.3])
 def test_a_run_that_reached_zero_ends(factor):
     found = fl.minimize(lambda x, k: jnp.sum((x * k - 3) ** 2), np.zeros(2), args=(factor,))
@@ -72,6 +76,7 @@ def test_a_run_that_reached_zero_ends(factor):
     np.testing.assert_allclose(found.x, 3 / factor, rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_a_narrow_start_keeps_its_precision():
     found = fl.minimize(lambda x: jnp.sum((x - 1) ** 2), np.zeros(3, np.float32))
     assert found.x.dtype == np.float32
@@ -90,6 +95,7 @@ def test_several_minima_are_told_apart_in_any_unit(unit):
     assert int(found.calls.gradient) > 20 + int(alone.calls.gradient)
 
 
+@pytest.mark.slow
 def test_the_lowest_end_is_the_answer_even_where_nothing_is_proved():
     def ackley(x):
         hill = -20 * jnp.exp(-0.2 * jnp.sqrt(jnp.mean(x**2)))
@@ -99,6 +105,7 @@ def test_the_lowest_end_is_the_answer_even_where_nothing_is_proved():
     assert float(found.value) < 1e-6 and found.status.ending is fl.Ending.UNCERTIFIED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", ["huber", "soft_l1", "cauchy"])
 def test_errors_of_robust_fits_are_the_scatter_of_repeated_ones(loss):
     x, fits, errors = np.linspace(0, 10, 80), [], []
@@ -128,6 +135,7 @@ def test_robust_fits_do_not_depend_on_units(unit):
     np.testing.assert_allclose(errors[1] / unit, errors[0], rtol=1e-4)
 
 
+@pytest.mark.slow
 def test_what_the_data_do_not_determine_is_said():
     data = np.random.default_rng(0).normal(size=50)
     likelihood = fl.Objective(lambda p: jnp.sum((data - p[0] - p[1]) ** 2) / 2, is_likelihood=True)

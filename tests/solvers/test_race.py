@@ -67,6 +67,7 @@ def calls_of(run):
 # --- values within a cost --------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_value_within_a_cost_is_that_of_a_loop_in_numpy(x64):
     result = fl.race(wells, start, PAIR, cost=40, keys=(3, 4))
     costs = np.array([0.5, 1.0, 2.5, 17.0, 40.0])
@@ -82,6 +83,7 @@ def test_the_value_within_a_cost_is_that_of_a_loop_in_numpy(x64):
     np.testing.assert_array_equal(result.at(17)["adam"], found["adam"][:, 3])
 
 
+@pytest.mark.slow
 def test_every_solver_starts_where_the_key_says(x64):
     result = fl.race(wells, start, PAIR, cost=5, keys=(0, 7))
     for j, seed in enumerate((0, 7)):
@@ -93,12 +95,14 @@ def test_every_solver_starts_where_the_key_says(x64):
         assert float(runs[0].history["value"][0]) == pytest.approx(value(START), rel=1e-14)
 
 
+@pytest.mark.slow
 def test_float32_is_raced_in_float32(x32):
     result = fl.race(lambda x: jnp.sum(x**2), np.ones(2, np.float32), {"a": sgd(0.25)}, cost=4)
     assert result.solutions["a"][0].x.dtype == np.float32
     assert result.at(4)["a"].tolist() == [2 * 0.5**6]  # 2 · (½)²ᵗ at t = 3, exact
 
 
+@pytest.mark.slow
 def test_what_is_not_finite_is_not_reached(x64):
     result = fl.race(wells, 3 * START, {"wild": sgd(10.0), "tame": sgd(0.001)}, cost=30)
     assert result.at(30)["wild"].tolist() == [pytest.approx(value(3 * START), rel=1e-14)]
@@ -108,6 +112,7 @@ def test_what_is_not_finite_is_not_reached(x64):
 # --- what the methods spend ------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PAIR)
 @pytest.mark.parametrize("cost", [1, 2, 9.5, 30])
 def test_a_gradient_for_the_start_and_one_a_step(name, cost, x64):
@@ -117,6 +122,7 @@ def test_a_gradient_for_the_start_and_one_a_step(name, cost, x64):
     assert str(run.status) == f"budget by call_budget({cost:g}) at step {int(run.steps)}"
 
 
+@pytest.mark.slow
 def test_a_line_search_pays_for_its_trials(x64):
     asked = 0
 
@@ -139,6 +145,7 @@ def test_a_line_search_pays_for_its_trials(x64):
     assert result.at(12)["lbfgs"] == run.history["value"][: -1 if asked > 12 else None].min()
 
 
+@pytest.mark.slow
 def test_a_perturbation_costs_a_gradient_more(x64):
     # From the minimum of ½‖x‖², a perturbation buys nothing: the method waits `patience` steps and ends.
     solver = fl.descent.perturbed_gradient_descent(0.1, patience=6)
@@ -166,6 +173,7 @@ def stochastic(seed, steps, rate, batch=8):
     return np.array(values)
 
 
+@pytest.mark.slow
 def test_minibatches_cost_their_share_and_the_records_are_free(x64):
     result = fl.race(minibatches(), np.zeros(3), {"sgd": sgd()}, cost=3, keys=(0, 5))
     for j, seed in enumerate((0, 5)):
@@ -178,12 +186,14 @@ def test_minibatches_cost_their_share_and_the_records_are_free(x64):
         np.testing.assert_allclose(result.at([0, 1, 3])["sgd"][j], [values[0], values[:6].min(), values.min()])
 
 
+@pytest.mark.slow
 def test_a_long_race_over_minibatches_is_recorded_once_a_pass(x64):
     run = fl.race(minibatches(), np.zeros(3), {"sgd": sgd()}, cost=40, keys=(2,)).solutions["sgd"][0]
     assert run.history["step"].tolist() == list(range(0, 201, 5))
     np.testing.assert_allclose(run.history["value"], stochastic(2, 200, 0.05)[::5], rtol=1e-11)
 
 
+@pytest.mark.slow
 def test_full_gradients_of_a_finite_sum_cost_one_and_are_recorded_each(x64):
     solver = fl.descent.perturbed_gradient_descent(0.05, gradient_threshold=1e-9)
     result = fl.race(minibatches(), np.zeros(3), {"full": solver, "mini": sgd()}, cost=6)
@@ -218,6 +228,7 @@ class Eighth(fl.Solver):
         return fl.State(state.x - 0.875 * way, state.calls + fl.Calls(gradient=1, hvp=1))
 
 
+@pytest.mark.slow
 def test_the_price_of_a_hessian_product_decides_who_wins(x64):
     half_square = lambda x: 0.5 * x**2  # noqa: E731
     solvers = {"halves": sgd(0.5), "eighths": Eighth()}
@@ -261,6 +272,7 @@ class Walk(fl.Solver):
         return fl.State(jax.random.uniform(key, state.x.shape, state.x.dtype), state.calls + fl.Calls(value=1))
 
 
+@pytest.mark.slow
 def test_median_and_spread_are_over_the_keys(x64):
     result = fl.race(lambda x: x, 2.0, {"walk": Walk(), "still": sgd(1e-3)}, cost=0.5, keys=(1, 2, 3, 4))
     drawn = [float(jax.random.uniform(jax.random.fold_in(jax.random.key(seed), 1))) for seed in (1, 2, 3, 4)]
@@ -273,6 +285,7 @@ def test_median_and_spread_are_over_the_keys(x64):
     assert walk.seconds > 0 and walk.compile_seconds > 0
 
 
+@pytest.mark.slow
 def test_runs_that_can_only_be_the_same_are_made_once(x64):
     result = fl.race(lambda x: x**2, 2.0, {"walk": Walk(), "descent": sgd()}, cost=3, keys=(1, 2))
     first, second = result.solutions["descent"]
@@ -307,6 +320,7 @@ def test_of_several_rates_the_best_stays_with_its_metrics(x64):
     assert str(raced).splitlines()[1].split()[-1] == "largest"
 
 
+@pytest.mark.slow
 def test_a_rule_may_end_a_run_before(x64):
     run = fl.race(wells, START, {"a": sgd()}, cost=1000, stop=fl.gradient_norm(0.1)).solutions["a"][0]
     norms = []
@@ -317,6 +331,7 @@ def test_a_rule_may_end_a_run_before(x64):
     assert str(run.status) == f"converged by gradient_norm(0.1) at step {len(norms) - 1}"
 
 
+@pytest.mark.slow
 def test_a_model_that_can_be_called_is_a_point(x64):
     # One weight w from 0, loss (w − 1)²: each step of ¼ halves the distance to 1.
     model = eqx.nn.Linear(1, 1, use_bias=False, key=jax.random.key(0))
@@ -326,6 +341,7 @@ def test_a_model_that_can_be_called_is_a_point(x64):
     assert isinstance(result.solutions["a"][0].x, eqx.nn.Linear)
 
 
+@pytest.mark.slow
 def test_interrupt_returns_the_runs_that_were_begun(x64):
     asked = 0
 
@@ -347,6 +363,7 @@ def test_interrupt_returns_the_runs_that_were_begun(x64):
     assert "interrupted" in str(result)
 
 
+@pytest.mark.slow
 def test_seconds_limit_the_race_and_a_rule_each_run(x64):
     endless = (jnp.sum, START, {"first": sgd(), "second": sgd()})
     result = fl.race(*endless, cost=1e9, steps=10**9, seconds=0.2)
@@ -364,6 +381,7 @@ def test_an_interrupt_in_the_last_chunk_of_a_run_ends_the_race(x64, monkeypatch)
     assert result.interrupted and len(result.solutions) == 1
 
 
+@pytest.mark.slow
 def test_the_bar_counts_runs(x64, monkeypatch):
     from fallline.core import pacing, progress
     from fallline.solvers import race
@@ -387,6 +405,7 @@ def test_the_bar_counts_runs(x64, monkeypatch):
 # --- what is recorded ------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_run_can_record_what_its_method_asked(x64):
     record = ("calls.gradient", "value", "calls.minibatch")
     run = fl.minimize(wells, START, sgd(), steps=10, stop=None, every=2, record=record)
@@ -458,6 +477,7 @@ def test_inside_jit_it_is_refused(x64):
         jax.jit(lambda x: fl.race(wells, x, PAIR, cost=5).at(5)["adam"])(jnp.asarray(START))
 
 
+@pytest.mark.slow
 def test_weights_that_make_everything_free_are_no_weights(x64):
     result = fl.race(wells, START, PAIR, cost=5)
     with pytest.raises(fl.InputError, match="cost of the race under these weights: got 0"):

@@ -15,6 +15,7 @@ BITS = RNG.random((200, 5)) < 1 / (1 + np.exp(-TABLE))
 OTHERS = np.arange(5) != 4
 
 
+@pytest.mark.slow
 def test_lasso():
     score = Lasso(TABLE.T @ TABLE / 200, 0.3)
     expected = LassoRegression(0.3, fit_intercept=False, tol=1e-10).fit(TABLE[:, OTHERS], TABLE[:, 4]).coef_
@@ -24,6 +25,7 @@ def test_lasso():
     assert found.loss == pytest.approx(residual @ residual / 400 + 0.3 * np.sum(np.abs(expected)))
 
 
+@pytest.mark.slow
 def test_logistic():
     found = Logistic(BITS).fit(4, OTHERS)
     model = LogisticRegression(C=1 / (200 * 1e-3), tol=1e-8).fit(BITS[:, OTHERS], BITS[:, 4])
@@ -32,6 +34,7 @@ def test_logistic():
     assert found.error == pytest.approx(-np.mean(np.log(chances)), rel=1e-5)
 
 
+@pytest.mark.slow
 def test_networks_see_what_lines_do_not():
     x = np.linspace(-2, 2, 100)
     table = np.stack([x, x**2 - np.mean(x**2)], axis=1)
@@ -40,6 +43,7 @@ def test_networks_see_what_lines_do_not():
     assert pair.error < 0.15 * alone.error and pair.weights[0] > 1 and pair.weights[1] == 0
 
 
+@pytest.mark.slow
 def test_the_sum_over_an_order():
     score, order = Lasso(TABLE.T @ TABLE / 200, 0.3), np.array([2, 0, 4, 1, 3])
     others = order[order != 4]

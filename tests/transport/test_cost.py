@@ -29,6 +29,7 @@ def small_blocks(monkeypatch):
     jax.clear_caches()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("given", [(X, Y), (X, Y, squares), (C,)], ids=["points", "function", "matrix"])
 def test_blocks(given, x64, small_blocks):
     cost = costs(*given)
@@ -45,6 +46,7 @@ def test_blocks(given, x64, small_blocks):
         np.testing.assert_allclose(values, np.take_along_axis(V - C, np.asarray(places), axis=1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("off", [0.3, 2000.0, -2000.0])
 def test_balanced_from_any_guess(off, x64):
     a = np.linspace(1, 2, 23)

@@ -38,6 +38,7 @@ def test_the_gap_in_numpy(cost, x64):
     np.testing.assert_allclose(gap(X, TURNED, cost=cost, exact=True), exact)
 
 
+@pytest.mark.slow
 def test_the_gap_in_tiny_units():
     x, moved = X.astype(np.float32), TURNED.astype(np.float32)
     np.testing.assert_allclose(gap(1e-12 * x, 1e-12 * moved) * 1e24, gap(x, moved), rtol=1e-3)
@@ -58,6 +59,7 @@ def test_the_gap_on_the_sphere(x64):
     assert gap(few, few, cost="sphere", exact=True) == 0
 
 
+@pytest.mark.slow
 def test_derivative(x64):
     """The envelope theorem, against differences; and points that stay where they are."""
     f = jax.jit(jax.value_and_grad(lambda moved: gap(X, moved, cost=1, epsilon=0.3)))
@@ -80,6 +82,7 @@ def test_distances_in_numpy(fit, x64):
     np.testing.assert_allclose(_distance(X, TURNED, fit), near(X, X) - 2 * near(X, TURNED), atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scale", [1.0, 1e5])
 def test_a_known_map(scale):
     """The best map from x to a cloud like 2x + 1 is that one, for new points too, in any units."""

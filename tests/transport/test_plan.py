@@ -47,6 +47,7 @@ FUNCTIONS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FUNCTIONS)
 def test_derivatives_in_points(name, x64):
     f = jax.jit(jax.value_and_grad(FUNCTIONS[name]))
@@ -55,6 +56,7 @@ def test_derivatives_in_points(name, x64):
     np.testing.assert_allclose(jnp.vdot(f(X)[1], D), expected, rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_second_derivative(x64):
     slope = jax.jit(jax.grad(FUNCTIONS["value"]))
     step = 1e-5
@@ -62,6 +64,7 @@ def test_second_derivative(x64):
     np.testing.assert_allclose(jax.jvp(slope, (X,), (D,))[1], expected, atol=1e-7)
 
 
+@pytest.mark.slow
 def test_derivative_in_weights(x64):
     a, change = np.full(9, 1 / 9), 1e-6 * (D[:, 0] - D[:, 0].mean())
     f = jax.jit(jax.value_and_grad(lambda a: solved(X, a).cost))
@@ -69,6 +72,7 @@ def test_derivative_in_weights(x64):
     np.testing.assert_allclose(jnp.vdot(f(a)[1], change), expected, rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_many_at_once_and_a_start():
     tasks = np.stack([X, X[::-1] * 2]).astype(np.float32)
     together = jax.jit(jax.vmap(lambda x: sinkhorn(costs(x, Y), eta=1.0, tolerance=1e-5).value))(tasks)
@@ -79,6 +83,7 @@ def test_many_at_once_and_a_start():
     assert again.marginal_error < 1e-4
 
 
+@pytest.mark.slow
 def test_a_plan_that_is_too_large():
     many = jnp.zeros(10_000_000)
     cost = costs(np.zeros((10_000_000, 1), np.float32), np.zeros((10_000_000, 1), np.float32))
@@ -86,6 +91,7 @@ def test_a_plan_that_is_too_large():
         Plan(cost, many, many, many, many, jnp.ones(())).dense()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "message"),
     [

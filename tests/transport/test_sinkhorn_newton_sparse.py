@@ -35,6 +35,7 @@ def test_first_steps_in_numpy(x64):
     np.testing.assert_allclose(found.errors[:4], errors, rtol=0.02)
 
 
+@pytest.mark.slow
 def test_nearly_an_assignment(dtype):
     """At η = 1200 the cost is that of the best assignment, and the dual value never falls."""
     plan = sinkhorn_newton_sparse(X.astype(dtype), Y.astype(dtype))
@@ -46,6 +47,7 @@ def test_nearly_an_assignment(dtype):
     assert str(plan).startswith("plan of 40 x 40: cost 0.")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scale", [1e-5, 1e5])
 def test_units_and_sides(scale, x64):
     """Other units, another origin, and the two clouds exchanged."""
@@ -70,6 +72,7 @@ def test_without_a_stored_plan(options, x64, monkeypatch):
     np.testing.assert_allclose(dense.sum(axis=0), 1 / 40, atol=1e-8)
 
 
+@pytest.mark.slow
 def test_a_step_that_is_too_long_is_cut_where_rounding_hides_the_loss():
     """One row and two equal columns: the best v has equal entries, and from (t, −t) the step leads to (−3t, 3t)."""
     kernel, a, b, v = costs(np.full((1, 2), 1000, np.float32)), jnp.ones(1), jnp.full(2, 0.5), jnp.array([0.01, -0.01])
@@ -78,6 +81,7 @@ def test_a_step_that_is_too_long_is_cut_where_rounding_hides_the_loss():
     np.testing.assert_allclose(there.v, 0, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_counts_as_weights():
     """The other side has the same total, and whole numbers given as floats are steps too."""
     plan = sinkhorn_newton_sparse(cost=C.astype(np.float32), a=np.arange(1, 41), eta=100, steps=20.0)

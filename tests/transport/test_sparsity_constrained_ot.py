@@ -43,6 +43,7 @@ def test_brute_force(x64):
     assert best - 1e-5 <= plan.value <= 1.05 * best
 
 
+@pytest.mark.slow
 def test_one_entry_is_an_assignment_and_all_are_quadratic_transport(x64):
     plan = sparsity_constrained_ot(X, Y, 1)
     np.testing.assert_allclose(plan.cost, C[linear_sum_assignment(C)].mean(), rtol=1e-9)
@@ -57,6 +58,7 @@ def sparse():
         yield sparsity_constrained_ot(X, Y[:9], 3, sparse="rows")
 
 
+@pytest.mark.slow
 def test_the_dual_in_numpy(sparse, x64):
     """a·α − Σ_j max_t, by sorted scores and the threshold that gives the mass; here the lines are rows."""
     alpha, gamma, conjugate = np.asarray(sparse.potentials), float(sparse.gamma), 0.0
@@ -94,6 +96,7 @@ def test_units(scale, sparse, x64):
     np.testing.assert_allclose(other.bound / scale**2 / 84, sparse.bound, rtol=1e-3)
 
 
+@pytest.mark.slow
 def test_many_at_once_and_the_derivative_is_the_plan():
     tasks = jnp.asarray(np.stack([C, C.T]), np.float32)
 

@@ -29,6 +29,7 @@ def predict(x, inputs):
     return jax.vmap(lambda row: x["last"] @ row)(h)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("block", [2**24, 1000])
 def test_the_gram_matrix_is_that_of_the_jacobian(x64, monkeypatch, block):
     monkeypatch.setattr(example_gradients, "_MOST", block)
@@ -42,6 +43,7 @@ def test_the_gram_matrix_is_that_of_the_jacobian(x64, monkeypatch, block):
     assert np.asarray(found) == pytest.approx(rows @ rows.T)
 
 
+@pytest.mark.slow
 def test_gradients_of_dense_layers_are_not_formed():
     for model in (eqx.nn.Linear(7, 11, key=jax.random.key(0)), nnx.Linear(7, 11, rngs=nnx.Rngs(0))):
         traced = jax.make_jaxpr(example_gradients.gradient_gram, 0)(lambda m, x: jax.vmap(m)(x), model, np.ones((3, 7)))

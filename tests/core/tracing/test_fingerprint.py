@@ -172,6 +172,7 @@ def prints(name):
     return [str(found(**make(*arguments))) for arguments in variants]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
 def test_other_runs_differ_and_the_same_made_anew_does_not(name, x32):
     first = prints(name)
@@ -206,6 +207,7 @@ def everything():
     return [fingerprint(found(**make(*variants[0]))) for make, variants in RUNS.values()]
 
 
+@pytest.mark.slow
 def test_another_process_in_a_terminal_agrees(x32):
     """With strings hashed otherwise, and programs printed in colours."""
     ours, theirs = pty.openpty()

@@ -120,6 +120,7 @@ SHARING = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", SHARING, ids=lambda make: make.__name__)
 @pytest.mark.parametrize("array", [np.asarray, jnp.asarray], ids=["numpy", "jax"])
 def test_equal_lambdas_over_other_data_share_one_compilation(make, array):
@@ -141,6 +142,7 @@ def test_arguments_are_data():
     assert gradient.entries() == 1
 
 
+@pytest.mark.slow
 def test_constants_of_inner_jits_become_arguments_with_the_same_values():
     for make in (captured_by_nested_jits, captured_by_a_jit_without_operands):
         program, consts = trace(make(jnp.asarray(A)), X)
@@ -381,6 +383,7 @@ DIFFERENT = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", DIFFERENT, ids=lambda make: make.__name__)
 def test_programs_that_differ_in_one_place_do_not_share(make):
     gradient = compiled(lambda problem, x: problem.gradient(x))
@@ -557,6 +560,7 @@ def test_values_inside_a_model_that_only_a_rule_uses_are_part_of_the_program():
 # --- through minimize -----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_minimize_compiles_equal_lambdas_once_and_others_again():
     def step(fn, args=()):
         return X - fl.minimize(fn, X, IDENTITY, args=args, steps=1, stop=None).x

@@ -141,6 +141,7 @@ NOT_SMOOTH = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SMOOTH)
 def test_smooth_programs_have_no_kinks(name, x32):
     assert fl.Objective(SMOOTH[name]).kinks(X.astype(np.float32)) == []

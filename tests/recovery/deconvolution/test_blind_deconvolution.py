@@ -59,6 +59,7 @@ def test_a_packet_is_found_and_outliers_are_borne(x64):
     assert found.run.status.converged and pair_distance(found.run.x, truth) < 1e-9 and found.misfit < 1e-9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unit", [1.0, 1e-6, 1e6])
 def test_photographs_come_in_their_own_units(x32, unit):
     masks, data, image, blur = photographs()
@@ -69,6 +70,7 @@ def test_photographs_come_in_their_own_units(x32, unit):
     assert found.signal.dtype == np.float32
 
 
+@pytest.mark.slow
 def test_a_dark_scene_is_found_among_outliers_and_lost_data_are_not_called_explained(x32):
     """Most data of such a scene are 0, which any dark answer explains."""
     masks, _, image, blur = photographs()

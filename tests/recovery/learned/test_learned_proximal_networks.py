@@ -30,6 +30,7 @@ def test_the_network_in_numpy(x64):
     np.testing.assert_allclose(net(u), z @ net.mixing[-1] + 0.01 * np.sum(u**2), rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_convolutions_in_numpy_and_grids_of_other_sizes(x64):
     net, u = ConvexPotential(RNG, (4, 4), 5, 1, kernel=3), RNG.standard_normal((6, 7))
     maps = [soft(correlate(u, net.skips[0][:, :, 0, k], "same") + net.biases[0][k]) for k in range(5)]
@@ -38,6 +39,7 @@ def test_convolutions_in_numpy_and_grids_of_other_sizes(x64):
     assert f(u).shape == u.shape
 
 
+@pytest.mark.slow
 def test_the_soft_threshold_and_its_prior(trained):
     found, threshold = np.asarray(trained(POINTS)), np.sign(POINTS) * np.maximum(np.abs(POINTS) - 1, 0)
     assert np.sqrt(np.mean((found - threshold) ** 2)) < 0.15  # medians are 0.21 off
@@ -49,6 +51,7 @@ def test_the_soft_threshold_and_its_prior(trained):
     np.testing.assert_allclose(prior - prior[0], sums, atol=0.02)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("gammas", "answers"), [((), (0.429, 1.107)), ((100.0,), (0.503, 1.161))])
 def test_the_first_stage_finds_medians_and_a_large_gamma_means(gammas, answers):
     f = learned_proximal_networks(SAMPLES, 1.0, layers=1, hidden=32, steps=4000, gammas=gammas)

@@ -46,6 +46,7 @@ def test_the_recursions_in_numpy(x64, form):
     np.testing.assert_allclose(answer(form, jnp.tanh, rate, 3), expected, rtol=1e-10)
 
 
+@pytest.mark.slow
 def test_with_a_linear_map_the_series_is_gradient_descent_and_ends_at_the_regularized_solution(x64):
     q = jnp.diag(jnp.linspace(0.1, 0.4, 7))
     series, descent = (answer(form, lambda b: q @ b, 0.5, 4) for form in ("neumann", "gradient descent"))
@@ -96,6 +97,7 @@ def learned(matrix, y, signals, steps):
     return neumann_networks(matrix, y, signals, network, blocks=2, steps=steps)
 
 
+@pytest.mark.slow
 def test_a_union_of_subspaces_in_any_units(examples, x32):
     matrix, y, signals = examples
     found = learned(matrix, y, signals, 1000)

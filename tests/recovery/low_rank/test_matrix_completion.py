@@ -64,6 +64,7 @@ def test_the_start_is_the_truncated_svd_of_the_dense_masked_matrix(x64):
     np.testing.assert_allclose(problem.unit, sigma, rtol=1e-8)
 
 
+@pytest.mark.slow
 def test_gradient_descent_is_the_papers_with_a_dense_mask(x64):
     sigma, left, right = top(MASK * TRUTH / SHARE)
     start, rate, balance = Factors(jnp.asarray(left), jnp.asarray(right)), 0.3, 0.7
@@ -79,6 +80,7 @@ def test_gradient_descent_is_the_papers_with_a_dense_mask(x64):
     np.testing.assert_allclose(found.value, value, rtol=1e-7)
 
 
+@pytest.mark.slow
 def test_symmetric_gradient_descent_mirrors_and_counts_once(x64):
     share = BOTH.mean()
     sigma = np.linalg.eigvalsh(BOTH * SQUARE / share)[-1]
@@ -150,6 +152,7 @@ def test_alternating_least_squares_is_least_squares_row_by_row(x64, ridge):
     assert np.all(np.diff(values[1:]) <= 1e-12 * values[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
 def test_every_method_completes_the_matrix(x64, method):
     wants_more = method == "singular_value_projection"
@@ -165,11 +168,13 @@ def test_every_symmetric_method_completes_the_matrix(x64, method):
     assert found.status.converged and error(found.x, SQUARE) < 1e-6
 
 
+@pytest.mark.slow
 def test_any_solver_and_a_random_start(x64):
     found = matrix_completion(*DATA, method=fl.optimizer(optax.lbfgs), init="random", key=1)
     assert found.status.converged and error(found.x, TRUTH) < 1e-6
 
 
+@pytest.mark.slow
 def test_float32_stays_float32(x32):
     data = (ROWS, COLUMNS, TRUTH[ROWS, COLUMNS].astype(np.float32), (N1, N2), R)
     found = matrix_completion(*data, method="alternating_least_squares", steps=20, stop=None)
@@ -263,6 +268,7 @@ def test_an_empty_row_and_too_few_entries_warn_and_a_thin_row_wants_a_ridge(x64)
         completion_problem(ROWS, COLUMNS, DATA[2], (N1, N2), 12)
 
 
+@pytest.mark.slow
 def test_the_solver_wants_entries_and_two_factors(x64):
     dense = Recovery(jnp.ones((5, N1 * N2)).at[:, 0].set(2.0), jnp.ones(5))
     with pytest.raises(fl.InputError, match="Entries"):

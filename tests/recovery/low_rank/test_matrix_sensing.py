@@ -73,6 +73,7 @@ def test_gradient_descent_is_the_papers_with_both_factors_at_once():
     np.testing.assert_allclose(end.x.right, right, rtol=1e-9)
 
 
+@pytest.mark.slow
 def test_gradient_descent_on_one_factor_symmetrizes_the_back_projection():
     x = np.array(START.left)
     eta = 0.3 / largest(SQUARE, PSD_Y, (N1, N1))
@@ -83,6 +84,7 @@ def test_gradient_descent_on_one_factor_symmetrizes_the_back_projection():
     np.testing.assert_allclose(end.x, x, rtol=1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("psd", [False, True])
 def test_the_gradient_is_that_of_finite_differences(psd):
     structure = PSD(R) if psd else TwoFactors(R, balance=0.7)
@@ -104,6 +106,7 @@ def test_the_value_is_half_the_squared_residual_and_the_penalty_over_sigma_one()
     np.testing.assert_allclose(problem.value(START), loss / largest(ROWS, Y, (N1, N2)), rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_spectral_start():
     u, s, vt = np.linalg.svd(back(ROWS, Y, (N1, N2)))
     x = spectral(Recovery(OP, jnp.asarray(Y), TwoFactors(R)), jax.random.key(0))
@@ -176,6 +179,7 @@ def test_scaling_is_a_transformation_of_any_gradient():
     assert relative_error(product(end.x), MATRIX) < 1e-12
 
 
+@pytest.mark.slow
 def test_scaled_gradient_does_not_see_the_condition_number():
     """Between matrices of condition 1 and 100 the decay per step is the same; that of gradient descent is not."""
     u, v = np.linalg.qr(LEFT)[0], np.linalg.qr(RIGHT)[0]
@@ -245,6 +249,7 @@ class CountedDense(Dense):
 COUNTS = []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("solver", [scaled_gradient(), singular_value_projection(), alternating_least_squares()])
 def test_each_counted_gradient_is_one_product_with_a_and_one_with_its_adjoint(solver):
     problem = Recovery(CountedDense(jnp.asarray(ROWS), (N1, N2)), jnp.asarray(Y), TwoFactors(R, balance=0.0))
@@ -256,6 +261,7 @@ def test_each_counted_gradient_is_one_product_with_a_and_one_with_its_adjoint(so
     assert COUNTS.count("A*") == COUNTS.count("A")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("init", ["spectral", "random"])
 @pytest.mark.parametrize("method", METHODS)
 def test_every_method_recovers_from_both_starts(method, init):
@@ -264,6 +270,7 @@ def test_every_method_recovers_from_both_starts(method, init):
     assert relative_error(product(end.x), MATRIX) < 1e-6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("init", ["spectral", "random"])
 @pytest.mark.parametrize("method", ["gradient", "scaled", "lbfgs"])
 def test_every_method_for_one_factor_recovers_from_both_starts(method, init):
@@ -279,6 +286,7 @@ def test_small_random_start_is_in_units_of_the_data():
     np.testing.assert_allclose(spread / np.sqrt(largest(ROWS, 1e6 * Y, (N1, N2))), 0.01, rtol=0.3)
 
 
+@pytest.mark.slow
 def test_single_precision():
     with jax.enable_x64(False):
         op = Dense(jnp.asarray(ROWS, jnp.float32), (N1, N2))
@@ -299,6 +307,7 @@ def minimizer(y):
     return matrix_sensing(SQUARE_OP, jnp.asarray(y), R, psd=True, method="lbfgs", stop=fl.gradient_norm(1e-10)).x
 
 
+@pytest.mark.slow
 def test_certificate_of_a_solution_deflates_the_rotations():
     certificate = certified(PSD_Y, minimizer(PSD_Y))
     assert certificate.verdict is fl.Verdict.GLOBAL_MINIMUM
@@ -378,6 +387,7 @@ def test_a_problem_without_factors_is_refused(solver):
         fl.minimize(Recovery(Dense(jnp.asarray(ROWS)), jnp.asarray(Y)), jnp.ones(N1 * N2), solver)
 
 
+@pytest.mark.slow
 def test_symmetric_measurements_are_warned_of():
     rows = SQUARE.reshape(M, N1, N1)
     rows = ((rows + rows.transpose(0, 2, 1)) / 2).reshape(M, -1)

@@ -109,6 +109,7 @@ def test_trim_counts_as_written_whatever_the_rounding(x32):
         assert int(per_row[0].sum()) == count
 
 
+@pytest.mark.slow
 def test_trim_keeps_some_ties_and_needs_both_tests(x64):
     tied = np.array([[2.0, -2.0, 2.0, 0.0], [1.0, 0.0, 0.0, 0.0], [0.0, 3.0, 0.0, 1.0], [0.0, 0.0, 0.0, 0.0]])
     np.testing.assert_array_equal(trim(jnp.asarray(tied), 0.25), kept_by_hand(tied, 0.25))
@@ -123,6 +124,7 @@ def test_trim_keeps_some_ties_and_needs_both_tests(x64):
 # ---- the algorithm --------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_start_is_the_svd_of_the_trimmed_matrix(x64):
     _, y = instance()
     problem = RobustPCA(y, R, 0.1)
@@ -133,6 +135,7 @@ def test_start_is_the_svd_of_the_trimmed_matrix(x64):
     np.testing.assert_allclose(problem.unit, values[0], rtol=1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("mu", "partial"), [(math.inf, False), (0.8, False), (math.inf, True)])
 def test_iterates_are_the_papers(x64, mu, partial):
     y, seen, x0 = rectangle()
@@ -170,6 +173,7 @@ def test_clipped_rows_keep_their_direction(x64):
 # ---- what it recovers -----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scale", [1.0, 100.0, 1e6])
 def test_recovers_whatever_the_size_of_the_errors(x64, scale):
     m, y = instance(scale)
@@ -180,6 +184,7 @@ def test_recovers_whatever_the_size_of_the_errors(x64, scale):
     assert float(problem.distance(solution.x, Factors(m, np.eye(D)))) <= 1e-7
 
 
+@pytest.mark.slow
 def test_alpha_must_fit(x64):
     m, y = instance()
     errors = {alpha: error(m, solve(y, alpha)[0].parts(solve(y, alpha)[1].x)[0]) for alpha in (0.03, 0.1, 0.15, 0.5)}
@@ -187,6 +192,7 @@ def test_alpha_must_fit(x64):
     assert errors[0.03] >= 0.01 and errors[0.5] >= 0.01
 
 
+@pytest.mark.slow
 def test_one_row_with_too_many_errors_spoils_the_start(x64):
     m, y = instance(100.0)
     y = y.copy()
@@ -195,6 +201,7 @@ def test_one_row_with_too_many_errors_spoils_the_start(x64):
     assert error(m, problem.parts(solution.x)[0]) >= 0.1
 
 
+@pytest.mark.slow
 def test_recovers_from_some_of_the_entries_in_single_precision(x32):
     m, y = instance()
     seen = np.random.default_rng(5).random((D, D)) < 0.7
@@ -206,6 +213,7 @@ def test_recovers_from_some_of_the_entries_in_single_precision(x32):
     assert np.all(sparse[~seen] == 0)
 
 
+@pytest.mark.slow
 def test_any_optimizer_runs_on_the_problem(x64):
     import optax
 

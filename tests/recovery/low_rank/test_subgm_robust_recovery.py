@@ -81,6 +81,7 @@ def test_signal_gradient_is_twice_less_what_pulls_the_factor(x64):
     np.testing.assert_allclose(value, np.abs(np.einsum("kij,ij->k", MATRICES, START @ START.T) - p.y).sum() / GAIN)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("schedule", "eta0"), [("geometric", 0.2), ("loss", 0.05), ("constant", 0.1)])
 def test_iterates_are_the_papers(x64, schedule, eta0):
     solver = subgradient(eta0, 0.95, schedule=schedule)
@@ -95,6 +96,7 @@ def test_iterates_are_the_papers(x64, schedule, eta0):
     np.testing.assert_allclose(growth[-1] / growth[0], np.linalg.norm(x @ x.T) / np.linalg.norm(START @ START.T))
 
 
+@pytest.mark.slow
 def test_start_is_small_and_of_the_signs(x64):
     p = problem()
     c = -q_by_hand(np.zeros((N, 1)), CLEAN + OUTLIERS)
@@ -110,6 +112,7 @@ def test_start_is_small_and_of_the_signs(x64):
 # ---- what it recovers -----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scale", [0.0, 1.0, 1e6])
 def test_recovers_without_knowing_the_rank_whatever_the_outliers(x64, scale):
     solution = solve(scale * OUTLIERS)
@@ -117,6 +120,7 @@ def test_recovers_without_knowing_the_rank_whatever_the_outliers(x64, scale):
     assert 0.3 <= solution.state.growth <= 1.5
 
 
+@pytest.mark.slow
 def test_exactly_the_rank_is_recovered_to_the_last_step(x64):
     assert error(solve(rank=2).x) <= 1e-6
 
@@ -133,6 +137,7 @@ def test_loss_proportional_steps_reach_rounding_without_noise(x64):
 # ---- growth ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_size_is_that_of_the_signal(x64):
     clean = np.random.default_rng(1).standard_normal((20_000, 4))
     p = Recovery(3 * clean, (3 * clean @ np.array([1.0, 2.0, 2.0, 0.0])), None, Absolute())
@@ -173,6 +178,7 @@ def in_part(small):
     return truth, np.einsum("kij,ij->k", MATRICES, truth) + OUTLIERS
 
 
+@pytest.mark.slow
 def test_a_run_in_which_only_part_of_the_signal_has_grown_has_not_converged(x64):
     truth, y = in_part(0.2)
     p = Recovery(MATRICES, y, PSD(2), Absolute())
@@ -189,6 +195,7 @@ def test_one_call_gives_all_of_the_signal_time_to_grow(x64, small):
     assert found.status.converged and np.linalg.norm(found.x @ found.x.T - truth) < 1e-5
 
 
+@pytest.mark.slow
 def test_growth_of_the_linear_phase_is_bounded_by_the_prediction(x64):
     p, short = problem(), subgradient(0.1, 0.9, tolerance=1e-12)
     x0 = 1e-6 * START

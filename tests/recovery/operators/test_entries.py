@@ -33,6 +33,7 @@ def products(op, v, left, right):
     return op.mv_product(left, right), times(right), transposed(left)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["uniform", "all", "one", "heavy"])
 def test_products_are_those_of_scipys_sparse_matrix(x64, kind):
     rows, columns = pattern(kind)
@@ -47,6 +48,7 @@ def test_products_are_those_of_scipys_sparse_matrix(x64, kind):
     np.testing.assert_array_equal(op.adjoint(jnp.asarray(v)), sparse.toarray())
 
 
+@pytest.mark.slow
 def test_the_adjoint_is_one(x64):
     rows, columns = pattern("uniform")
     op = Entries(rows, columns, (N1, N2))
@@ -68,6 +70,7 @@ def test_an_operator_made_under_jit_gives_the_same(x64):
     np.testing.assert_allclose(product(rows, columns), sparse @ right, rtol=1e-13, atol=1e-13)
 
 
+@pytest.mark.slow
 def test_another_pattern_of_as_many_entries_compiles_nothing(x64):
     traced = []
 
@@ -82,6 +85,7 @@ def test_another_pattern_of_as_many_entries_compiles_nothing(x64):
     assert len(traced) == 1
 
 
+@pytest.mark.slow
 def test_gain_is_the_share_that_is_known_and_exact_in_float32(x32):
     rows, columns = pattern("uniform")
     op = Entries(rows, columns, (N1, N2))
@@ -93,6 +97,7 @@ def test_gain_is_the_share_that_is_known_and_exact_in_float32(x32):
     np.testing.assert_array_equal(wide.mv_product(left, right), [1, 1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("psd", [True, False])
 def test_gradients_are_finite_differences(x64, psd):
     n2 = N1 if psd else N2
@@ -132,6 +137,7 @@ def test_what_is_no_set_of_entries_is_refused(rows, columns, what):
         Entries(as_array(rows), as_array(columns), (3, 4))
 
 
+@pytest.mark.slow
 def test_a_dense_array_that_is_too_large_is_refused():
     op = Entries(np.array([0, 5]), np.array([1, 7]), (100_000, 20_000))
     with pytest.raises(fl.InputError, match=r"a dense 100000 × 20000 array, 8.0 GB"):

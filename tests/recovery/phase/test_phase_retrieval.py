@@ -76,6 +76,7 @@ UPDATES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", ["real", "complex", "masks"])
 @pytest.mark.parametrize("method", list(UPDATES))
 def test_the_iterates_are_those_of_the_paper(x64, method, case):
@@ -110,6 +111,7 @@ def test_alternating_solves_the_least_squares_problem_of_the_phases(x64):
     assert int(single.state.products) == 2  # A*A is a multiple of the identity: one product a step
 
 
+@pytest.mark.slow
 def test_every_method_finds_a_signal_from_its_own_start(x64):
     rng = np.random.default_rng(1)
     a, x = rng.standard_normal((240, 20)), rng.standard_normal(20)
@@ -118,6 +120,7 @@ def test_every_method_finds_a_signal_from_its_own_start(x64):
         assert _distance(np.asarray(phase_retrieval(a, y, method).x), x) < 1e-6, method
 
 
+@pytest.mark.slow
 def test_a_real_image_behind_masks_of_unequal_size_is_found(x64):
     op = coded_diffraction(jax.random.key(2), (16, 16), 12, octanary=True)
     x = jax.random.uniform(jax.random.key(3), (16, 16))
@@ -128,6 +131,7 @@ def test_a_real_image_behind_masks_of_unequal_size_is_found(x64):
         assert _distance(np.asarray(solution.x).ravel(), np.asarray(x).ravel()) < 1e-5, method
 
 
+@pytest.mark.slow
 def test_the_step_sizes_of_wirtinger_flow_rise_to_their_limit():
     update = wirtinger(0.2)
     state, sizes = update.init(jnp.zeros(())), []
@@ -139,6 +143,7 @@ def test_the_step_sizes_of_wirtinger_flow_rise_to_their_limit():
     assert sizes[72] < 0.2 == pytest.approx(sizes[73])
 
 
+@pytest.mark.slow
 def test_a_number_changed_compiles_nothing(x64):
     op, a, x, _ = _gaussian(False)
     problem = Recovery(op, (a @ x) ** 2, loss=Intensity())
@@ -165,6 +170,7 @@ def test_wirtinger_flow_that_diverges_is_run_again_with_a_smaller_step_and_says_
     assert asked.status.name == "diverged"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "m", "condition"),
     [
@@ -183,6 +189,7 @@ def test_too_few_measurements_warn_with_the_condition(x64, method, m, condition)
         phase_retrieval(a[: m + 1], y[: m + 1], method, steps=1)
 
 
+@pytest.mark.slow
 def test_rows_of_zeros_do_not_count_as_measurements(x64):
     _, a, x, _ = _gaussian(False)
     a[20:] = 0
@@ -190,6 +197,7 @@ def test_rows_of_zeros_do_not_count_as_measurements(x64):
         phase_retrieval(a, (a @ x) ** 2, steps=1)
 
 
+@pytest.mark.slow
 def test_a_real_signal_behind_a_complex_operator_stays_real_and_is_found(x64):
     op, a, _, rng = _gaussian(True)
     x = rng.standard_normal(N)
@@ -212,6 +220,7 @@ def test_one_plain_fourier_transform_does_not_tell_the_signal(x64):
     assert _distance(np.asarray(solution.x), x) > 0.1
 
 
+@pytest.mark.slow
 def test_it_runs_inside_jit_and_batches(x64):
     rng = np.random.default_rng(6)
     a, xs = rng.standard_normal((60, 6)), rng.standard_normal((3, 6))
@@ -224,6 +233,7 @@ def test_it_runs_inside_jit_and_batches(x64):
         assert _distance(z, x) < 1e-6
 
 
+@pytest.mark.slow
 def test_single_precision_ends_near_the_signal(x32):
     rng = np.random.default_rng(7)
     a, x = rng.standard_normal((120, 12)).astype(np.float32), rng.standard_normal(12).astype(np.float32)

@@ -83,6 +83,7 @@ def test_no_answer_is_likelier(x64, form):
         np.testing.assert_allclose(likelihood(found.x), likelihood(others).max())
 
 
+@pytest.mark.slow
 def test_labels_are_found_among_random_differences_whichever_way_the_pairs_are_given(x32):
     x, i, j, y = drawn(60, 8, 0.45, share=0.7)
     found = joint_alignment(i, j, y, 8)
@@ -148,6 +149,7 @@ def test_what_cannot_be_used_is_refused(x32, other, message):
         joint_alignment(**{**PAIRS, **other})
 
 
+@pytest.mark.slow
 def test_few_random_pairs_are_not_called_aligned(x32):
     """Of 2 labels for 3 items, half of all random pairs agree exactly; exact pairs of 5 items are beyond chance."""
     rng = np.random.default_rng(0)
