@@ -8,7 +8,7 @@ Hessian at 0 is ZᵀHZ with the Hessian H of the Lagrangian.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 import jax
 import jax.numpy as jnp
@@ -120,7 +120,7 @@ def _along_axes(rows: np.ndarray) -> np.ndarray:
 
     if not rows.size:
         return rows
-    triangle, order = qr(rows, mode="r", pivoting=True)
+    triangle, order = cast("tuple[np.ndarray, np.ndarray]", qr(rows, mode="r", pivoting=True))
     return triangle[:, np.argsort(order)]
 
 
