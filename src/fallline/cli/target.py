@@ -198,12 +198,12 @@ def _from_file(name: str) -> Target:
 def _import(path: Path) -> Any:
     spec = importlib.util.spec_from_file_location("user_file", path)
     assert spec is not None
-    assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)
     sys.path.insert(0, str(path.parent.resolve()))  # as `python file.py` does
     sys.modules[spec.name] = module
     try:
-        spec.loader.exec_module(module)
+        # From the source: cached bytecode would miss an edit within one second that keeps the file's size.
+        exec(compile(path.read_bytes(), str(spec.origin), "exec", dont_inherit=True), module.__dict__)
     except (Exception, SystemExit) as error:
         if isinstance(error, SyntaxError) and error.filename:  # in this file, or in one that it imports
             place, what = f"{error.filename}, line {error.lineno}", f"{type(error).__name__}: {error.msg}"
