@@ -1,39 +1,22 @@
-"""Formulas such as `a*exp(-b*x) + c`: read from text, never run as Python, and computed with NumPy or JAX.
-
-A formula is a tree: a number, a name, or a tuple of an operator or function and what it is applied to.
-"""
+"""Formulas such as `a*exp(-b*x) + c`: read from text, never run as Python, and computed with NumPy or JAX."""
 
 from __future__ import annotations
 
 import dataclasses
-import math
-import re
-from collections.abc import Mapping, Sequence
+import unicodedata
+from collections.abc import Collection, Mapping, Sequence
 from types import ModuleType
 from typing import Any
 
 import jax.numpy as jnp
 import numpy as np
-from jax.scipy import special as jax_special
-from scipy import special
 
-from ..core.errors import InputError
+from .formula_functions import FUNCTIONS, Tree, evaluate, names_in
+from .formula_parser import read_tree
+from .formula_tokens import ARGUMENT
 
-__all__ = ["FUNCTIONS", "Formula", "Tree", "parse"]
+__all__ = ["ARGUMENT", "FUNCTIONS", "Formula", "Tree", "parse"]
 
-Tree = Any  # a number, a name, or a tuple
-
-ARGUMENT = "FORMULA"
-FUNCTIONS = {
-    **{name: name for name in ("exp", "log", "log10", "log2", "sqrt", "abs", "erf")},
-    **{name: name for name in ("sin", "cos", "tan", "arcsin", "arccos", "arctan", "sinh", "cosh", "tanh")},
-    **{"ln": "log", "asin": "arcsin", "acos": "arccos", "atan": "arctan"},
-}
-"""The functions that a formula may use, with their names in NumPy."""
-
-_CONSTANTS = {"pi": math.pi}
-_TOKEN = re.compile(r"(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?|[^\W\d]\w*|\*\*|[-+*/^()]")
-_LONGEST = 300  # numbers, names and signs
 _ANY_UNITS = 1e-3  # the weight of a rule of units that another one may overrule
 
 
@@ -45,9 +28,9 @@ class Formula:
     tree: Tree
     names: tuple[str, ...]
 
-    def __call__(self, values: Mapping[str, Any], library: ModuleType = jnp) -> Any:
-        """The value where each name has that value; `library` is NumPy or JAX's NumPy."""
-        return _value(self.tree, values, library)
+    def __call__(self, values: Mapping[str, Any], xp: ModuleType = jnp) -> Any:
+        """The value where each name has that value; `xp` is `jax.numpy` or `numpy`."""
+        return evaluate(self.tree, values, xp)
 
     def linear(self, names: Sequence[str]) -> list[str]:
         """Some of these names in which together the formula is linear: `a` and `c` of `a*exp(-b*x) + c`."""
@@ -73,148 +56,17 @@ class Formula:
         return dict(zip(symbols, np.round(powers, 2), strict=True))
 
 
-def parse(text: str) -> Formula:
-    """Read a formula.
+def parse(text: str, columns: Sequence[str] = (), parameters: Collection[str] = ()) -> Formula:
+    """Read a formula. `equation.parse_equation` reads one with a left side, and checks it against the columns.
 
-    **Raises:** `InputError` for text that is no formula, and for unknown functions.
+    One of the `columns` may be typed in quotes or in any of its spellings (`time (s)`, `time_s`, `time`); the formula
+    has it by its own name. Columns and declared `parameters` take precedence over the constants `pi` and `e`.
+
+    **Raises:** `InputError` for text that is no formula or has two readings, and for unknown functions.
     """
-    text = text.strip()
-    reader = _Reader(text)
-    try:
-        tree = reader.sum()
-    except RecursionError:
-        raise InputError(ARGUMENT, f"{len(text)} characters", "a formula with fewer brackets in each other") from None
-    if reader.next:
-        raise reader.error("an operator")
-    return Formula(text, tree, tuple(dict.fromkeys(reader.names)))
-
-
-class _Reader:
-    """Reads a formula from left to right, with a method for each level of precedence."""
-
-    def __init__(self, text: str):
-        self.text, self.names, self.at = text, list[str](), 0
-        self.tokens: list[str] = []
-        self.places: list[int] = []
-        place = 0
-        while place < len(text):
-            if text[place].isspace():
-                place += 1
-                continue
-            token = _TOKEN.match(text, place)
-            if token is None:
-                expected = "numbers, names, + - * / ^ and round brackets"
-                raise InputError(ARGUMENT, f"{text[place]!r} at character {place + 1} of {text!r}", expected)
-            self.tokens.append("^" if token[0] == "**" else token[0])
-            self.places.append(place + 1)
-            place = token.end()
-        if len(self.tokens) > _LONGEST:
-            got = f"{len(self.tokens)} numbers, names and signs"
-            raise InputError(ARGUMENT, got, f"a formula of at most {_LONGEST}")
-
-    @property
-    def next(self) -> str:
-        """The next token; empty at the end."""
-        return self.tokens[self.at] if self.at < len(self.tokens) else ""
-
-    def take(self, *wanted: str) -> str:
-        """The next token if it is one of these, which is then read; otherwise nothing."""
-        if self.next and self.next in wanted:
-            self.at += 1
-            return self.tokens[self.at - 1]
-        return ""
-
-    def error(self, expected: str) -> InputError:
-        got = f"{self.next!r} at character {self.places[self.at]}" if self.next else "the end"
-        return InputError(ARGUMENT, f"{got} of {self.text!r}", expected)
-
-    def sum(self) -> Tree:
-        left = self.product()
-        while operator := self.take("+", "-"):
-            left = self.joined(operator, left, self.product())
-        return left
-
-    def product(self) -> Tree:
-        left = self.signed()
-        while operator := self.take("*", "/"):
-            left = self.joined(operator, left, self.signed())
-        return left
-
-    def signed(self) -> Tree:
-        if self.take("-"):
-            return self.joined("*", -1, self.signed())
-        self.take("+")
-        return self.power()
-
-    def power(self) -> Tree:
-        base = self.single()
-        return self.joined("^", base, self.signed()) if self.take("^") else base
-
-    def single(self) -> Tree:
-        token = self.next
-        if self.take("("):
-            return self.closed()
-        if not token or not (token[0].isalnum() or token[0] in "._"):
-            raise self.error("a number, a name or a bracket")
-        is_function = self.tokens[self.at + 1 : self.at + 2] == ["("]
-        if is_function and token not in FUNCTIONS:
-            raise self.error(f"an operator before the bracket, or one of the functions {', '.join(FUNCTIONS)}")
-        self.at += 1
-        if token[0].isdigit() or token[0] == ".":
-            return _number(float(token))
-        if is_function:
-            self.at += 1
-            return self.joined(token, self.closed())
-        if token in FUNCTIONS:
-            raise self.error(f"a bracket: {token} is a function")
-        if token not in _CONSTANTS:
-            self.names.append(token)
-        return _CONSTANTS.get(token, token)
-
-    def joined(self, operator: str, *parts: Tree) -> Tree:
-        """An operator or function with what it is applied to; of numbers alone, the result."""
-        if any(isinstance(part, str | tuple) for part in parts):
-            return (operator, *parts)
-        with np.errstate(all="ignore"):
-            number = float(_value((operator, *map(np.float64, parts)), {}, np))
-        if not math.isfinite(number):
-            raise InputError(ARGUMENT, f"{number} from {operator!r} in {self.text!r}", "finite numbers")
-        return _number(number)
-
-    def closed(self) -> Tree:
-        inside = self.sum()
-        if not self.take(")"):
-            raise self.error("an operator or ')'")
-        return inside
-
-
-def _number(number: float) -> float | int:
-    """Whole numbers as integers, since powers of these have derivatives everywhere."""
-    return int(number) if number.is_integer() and abs(number) < 2**31 else number
-
-
-def _value(tree: Tree, values: Mapping[str, Any], library: ModuleType) -> Any:
-    if isinstance(tree, str):
-        return values[tree]
-    if not isinstance(tree, tuple):
-        return tree
-    operator, *parts = tree
-    first, *rest = (_value(part, values, library) for part in parts)
-    match operator:
-        case "+":
-            return first + rest[0]
-        case "-":
-            return first - rest[0]
-        case "*":
-            return first * rest[0]
-        case "/":
-            return first / rest[0]
-        case "^":
-            return first ** rest[0]
-        case "erf":
-            return (special if library is np else jax_special).erf(first)
-        case _:
-            return getattr(library, FUNCTIONS[operator])(first)
+    text = unicodedata.normalize("NFC", text).strip()
+    tree = read_tree(text, columns, parameters)
+    return Formula(text, tree, names_in(tree))
 
 
 def _products(tree: Tree) -> tuple[frozenset[str], frozenset[frozenset[str]]]:
@@ -241,7 +93,7 @@ def _units(tree: Tree, known: Mapping[str, np.ndarray], rules: list[np.ndarray])
     operator, *parts = tree
     units = [_units(part, known, rules) for part in parts]
     match operator:
-        case "+" | "-":
+        case "+" | "-" | "maximum" | "minimum" | "hypot":
             rules.append(units[0] - units[1])
             return units[0]
         case "*":
@@ -250,11 +102,17 @@ def _units(tree: Tree, known: Mapping[str, np.ndarray], rules: list[np.ndarray])
             return units[0] - units[1]
         case "sqrt":
             return units[0] / 2
-        case "abs":
+        case "cbrt":
+            return units[0] / 3
+        case "sign" | "heaviside":
+            pass
+        case "arctan2":
+            rules.append(units[0] - units[1])
+        case "abs" | "radians" | "degrees":
             return units[0]
         case "^" if isinstance(parts[1], int | float):
             return units[0] * parts[1]
-        case "^" | "log" | "ln" | "log10" | "log2":
+        case "^" | "log" | "log10" | "log2":
             rules.append(_ANY_UNITS * units[0])  # the logarithm of 5 m is allowed: other units only add a constant
             rules += units[1:]
         case _:

@@ -1,0 +1,60 @@
+"""The operators and functions of formulas, and the value of a formula's tree with NumPy or JAX.
+
+A tree is a number, a name, or a tuple of an operator or function and its arguments.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Mapping
+from types import ModuleType
+from typing import Any
+
+import numpy as np
+from jax.scipy import special as jax_special
+from scipy import special
+
+__all__ = ["FUNCTIONS", "TWO_ARGUMENTS", "Tree", "evaluate", "names_in"]
+
+Tree = Any
+
+_SPECIAL = ("erf", "erfc", "erfinv", "gamma", "gammaln", "expit", "logit")
+TWO_ARGUMENTS = ("power", "maximum", "minimum", "arctan2", "hypot")
+
+FUNCTIONS = {
+    **{name: name for name in ("exp", "log", "log10", "log2", "sqrt", "abs", "expm1", "log1p", "cbrt", "square")},
+    **{name: name for name in ("sin", "cos", "tan", "arcsin", "arccos", "arctan", "sinh", "cosh", "tanh")},
+    **{name: name for name in ("arcsinh", "arccosh", "arctanh", "radians", "degrees", "sign", "heaviside")},
+    **{name: name for name in (*_SPECIAL, *TWO_ARGUMENTS)},
+    **{f"a{name}": f"arc{name}" for name in ("sin", "cos", "tan", "sinh", "cosh", "tanh", "tan2")},
+    **{"ln": "log", "lg": "log10", "fabs": "abs", "pow": "power", "max": "maximum", "min": "minimum"},
+    **{"lgamma": "gammaln", "sigmoid": "expit", "deg2rad": "radians", "rad2deg": "degrees"},
+}
+"""The functions that a formula may use, with their names in NumPy or SciPy."""
+
+_OPERATORS = {"+": operator.add, "-": operator.sub, "*": operator.mul, "/": operator.truediv, "^": operator.pow}
+
+
+def evaluate(tree: Tree, values: Mapping[str, Any], xp: ModuleType) -> Any:
+    """The value of a tree. `xp` is `numpy` or `jax.numpy`."""
+    if isinstance(tree, str):
+        value = xp.asarray(values[tree])
+        return value if xp.issubdtype(value.dtype, xp.inexact) else value * 1.0  # integers would overflow
+    if not isinstance(tree, tuple):
+        return tree
+    name, *parts = tree
+    arguments = [evaluate(part, values, xp) for part in parts]
+    if name in _OPERATORS:
+        return _OPERATORS[name](*arguments)
+    if name == "heaviside":
+        return xp.heaviside(arguments[0], 0.5)
+    if name in _SPECIAL:
+        return getattr(special if xp is np else jax_special, name)(*arguments)
+    return getattr(xp, name)(*arguments)
+
+
+def names_in(tree: Tree) -> tuple[str, ...]:
+    """The names in a tree, from left to right, each once."""
+    if isinstance(tree, tuple):
+        return tuple(dict.fromkeys(name for part in tree[1:] for name in names_in(part)))
+    return (tree,) if isinstance(tree, str) else ()
