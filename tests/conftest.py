@@ -10,8 +10,10 @@ from pathlib import Path
 # Set before JAX and NumPy load, so that a bare `pytest` computes what `make test` does.
 os.environ["JAX_ENABLE_X64"] = "0"
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
-if importlib.metadata.version("jaxlib").startswith("0.10."):  # its older emitters compile a fifth faster
-    os.environ.setdefault("XLA_FLAGS", "--xla_cpu_use_fusion_emitters=false")
+os.environ.setdefault("JAX_TRACEBACK_IN_LOCATIONS_LIMIT", "0")  # no test reads the Python stack of a compiled operation
+if importlib.metadata.version("jaxlib").startswith("0.10."):
+    # Its older emitters compile a fifth faster. And no core is free to compile the parts of a program side by side.
+    os.environ.setdefault("XLA_FLAGS", "--xla_cpu_use_fusion_emitters=false --xla_cpu_parallel_codegen_split_count=1")
 
 import jax
 import numpy as np

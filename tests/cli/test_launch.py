@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from fallline import read_checkpoint
 from fallline.cli import main
 from fallline.cli.activity import _from_proc, _from_ps
 
@@ -51,64 +52,51 @@ def running(number):
         return False
 
 
-STEPS = 1500
-
-
-@pytest.fixture(scope="module")
-def unbroken(tmp_path_factory):
-    """The same script alone: the simulated run."""
-    folder = tmp_path_factory.mktemp("alone")
-    line = [sys.executable, str(SCRIPTS / "resumable.py"), str(folder), str(STEPS)]
-    done = subprocess.run(line, capture_output=True, text=True, check=True)
-    return bits(done.stdout)[0]
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize("victim", [0, 1])
-def test_a_killed_process_is_named_and_the_run_goes_on_to_the_same_bits(tmp_path, unbroken, victim):
-    run = launch(2, SCRIPTS / "resumable.py", tmp_path, STEPS)
-    wait_for(lambda: any((tmp_path / "run").glob("*.checkpoint")))
-    pids = [pid(tmp_path, rank) for rank in (0, 1)]
-    os.kill(pids[victim], signal.SIGKILL)
-    _, said = run.communicate(timeout=60)
-    assert run.returncode == 4
-    assert f"fallline: process {victim} of 2 was killed by SIGKILL; the other 1 are stopped" in said
-    assert not any(map(running, pids))
-    again = launch(2, SCRIPTS / "resumable.py", tmp_path, STEPS)
+def test_a_killed_or_frozen_process_is_named_and_the_run_goes_on_to_the_same_bits(tmp_path, monkeypatch):
+    """One run is broken off three times. It then ends where the same script does alone, as a simulation."""
+    monkeypatch.setenv("JAX_COMPILATION_CACHE_DIR", str(tmp_path / "cache"))
+    monkeypatch.setenv("JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS", "0")
+
+    def kept():
+        return set((tmp_path / "run").glob("*.checkpoint"))
+
+    for victim, sent, flags, words in (
+        (0, signal.SIGKILL, (), "was killed by SIGKILL; the other 1 are stopped"),
+        (1, signal.SIGKILL, (), "was killed by SIGKILL; the other 1 are stopped"),
+        (1, signal.SIGSTOP, ("--heartbeat", "3"), "is frozen: no sign of life for 3 s"),
+    ):
+        before, run = kept(), launch(2, SCRIPTS / "resumable.py", tmp_path, 10**6, flags=flags)
+        wait_for(lambda before=before: kept() - before)
+        pids = [pid(tmp_path, rank) for rank in (0, 1)]
+        os.kill(pids[victim], sent)
+        _, said = run.communicate(timeout=60)
+        assert run.returncode == 4
+        assert f"fallline: process {victim} of 2 {words}" in said
+        assert not any(map(running, pids))
+    steps = read_checkpoint(tmp_path / "run").steps + 150
+    again = launch(2, SCRIPTS / "resumable.py", tmp_path, steps)
     output, said = again.communicate(timeout=300)
     assert again.returncode == 0, said
+    line = [sys.executable, str(SCRIPTS / "resumable.py"), str(tmp_path / "alone"), str(steps)]
+    (unbroken,) = bits(subprocess.run(line, capture_output=True, text=True, check=True).stdout)
     assert bits(output) == [unbroken, unbroken]
 
 
 @pytest.mark.slow
-def test_a_frozen_process_is_named_within_the_heartbeat(tmp_path):
-    run = launch(2, SCRIPTS / "resumable.py", tmp_path, 10**6, flags=("--heartbeat", "3"))
-    wait_for(lambda: any((tmp_path / "run").glob("*.checkpoint")))
-    pids = [pid(tmp_path, rank) for rank in (0, 1)]
-    os.kill(pids[1], signal.SIGSTOP)
-    _, said = run.communicate(timeout=60)
-    assert run.returncode == 4
-    assert "process 1 of 2 is frozen: no sign of life for 3 s" in said
-    assert not any(map(running, pids))
-
-
-@pytest.mark.slow
-def test_output_has_the_number_of_its_process_and_arguments_are_passed(tmp_path):
+def test_output_has_the_number_of_its_process_and_arguments_are_passed(tmp_path, capsys):
     file = script(tmp_path, "import sys\nprint(sys.argv[1:])\nprint('wrong', file=sys.stderr)\n")
-    run = launch(3, file, "--steps", "7")
-    output, said = run.communicate(timeout=60)
-    assert run.returncode == 0
+    assert main(["launch", "3", str(file), "--steps", "7"]) == 0
+    output, said = capsys.readouterr()
     assert sorted(output.splitlines()) == [f"[{rank}] ['--steps', '7']" for rank in range(3)]
     assert sorted(said.splitlines()) == [f"[{rank}] wrong" for rank in range(3)]
 
 
 @pytest.mark.slow
-def test_a_script_that_fails_gives_its_own_exit_code_and_ends_the_rest(tmp_path):
+def test_a_script_that_fails_gives_its_own_exit_code_and_ends_the_rest(tmp_path, capsys):
     text = "import os, sys, time\nif os.environ['FALLLINE_LAUNCH_RANK'] == '1':\n    sys.exit(7)\ntime.sleep(600)\n"
-    run = launch(2, script(tmp_path, text))
-    _, said = run.communicate(timeout=60)
-    assert run.returncode == 7
-    assert "process 1 of 2 ended with exit code 7" in said
+    assert main(["launch", "2", str(script(tmp_path, text))]) == 7
+    assert "process 1 of 2 ended with exit code 7" in capsys.readouterr().err
 
 
 @pytest.mark.slow

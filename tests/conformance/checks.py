@@ -5,7 +5,9 @@ A check takes a `Case` and returns nothing, or raises `Failure`, whose message s
 
 from __future__ import annotations
 
+import collections
 import dataclasses
+import functools
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -23,6 +25,7 @@ from fallline.claims.claim import Scale
 from fallline.claims.evidence import claims_of
 from fallline.claims.registry import Entry
 from fallline.core import chunk, pacing
+from fallline.core.setup import prepare
 from fallline.core.solver import with_array_numbers
 from fallline.core.tracing.program import Static
 
@@ -177,7 +180,7 @@ def state_is_stable(case: Case) -> None:
 
 def dtypes_are_kept(case: Case) -> None:
     for dtype in case.dtypes:
-        solution = case.run(dtype=dtype)
+        solution = case.run(dtype=dtype, every=1 if dtype == "float32" else None)  # as `no_parameter_sized_copy`
         for leaf in jax.tree.leaves(solution.x):
             if str(leaf.dtype) != dtype:
                 raise Failure(f"a point in {dtype} came back in {leaf.dtype}: cast the update to the leaf's dtype")
@@ -209,14 +212,11 @@ def _close(a: Any, b: Any) -> bool:
 
 
 def calls_are_those_made(case: Case) -> None:
-    made: dict[str, int] = {}
-
-    def tick(name: str) -> None:
-        made[name] = made.get(name, 0) + 1
-
-    solution = case.run(tick=tick)
     jax.effects_barrier()
-    declared = solution.calls.as_dict()
+    _ASKED.clear()
+    solution = _watched_run(case, breaks=False)
+    jax.effects_barrier()
+    declared, made = solution.calls.as_dict(), dict(_ASKED)
     if declared != made:
         raise Failure(
             f"the account says {Calls(**declared)}, the problem was asked {Calls(**made)}: mend `calls` in `step`"
@@ -247,8 +247,7 @@ def keys_are_honoured(case: Case) -> None:
 
 
 def nan_is_never_an_answer(case: Case) -> None:
-    problem = _breaking(case.problem("float64", None), jax.tree.leaves(case.start("float64"))[0])
-    solution = minimize(problem, case.start("float64"), case.solver(), steps=case.steps, key=0)
+    solution = _watched_run(case, breaks=True)
     finite = all(np.isfinite(np.asarray(leaf)).all() for leaf in jax.tree.leaves(solution.x))
     if solution.status.ending is not Ending.DIVERGED or not finite or not np.isfinite(float(solution.value)):
         raise Failure(
@@ -257,12 +256,33 @@ def nan_is_never_an_answer(case: Case) -> None:
         )
 
 
-def _breaking(problem: Problem, first: Any) -> Problem:
-    """The problem with NaN for a value and a gradient wherever the first leaf differs from `first`."""
-    cls = type(problem)
+_ASKED: collections.Counter[str] = collections.Counter()
+
+
+def _tick(name: str) -> None:
+    _ASKED[name] += 1
+
+
+def _watched_run(case: Case, *, breaks: bool) -> Any:
+    """A run whose oracles count their calls in `_ASKED`. If it `breaks`, they give NaN once the first leaf has moved.
+
+    Both kinds of run have one compiled program.
+    """
+    problem, x = case.problem("float64", _tick), case.start("float64")
+    watched = object.__new__(_breaking(type(problem)))
+    for field in dataclasses.fields(problem):
+        object.__setattr__(watched, field.name, getattr(problem, field.name))
+    object.__setattr__(watched, "trap", (jnp.asarray(breaks), jnp.asarray(jax.tree.leaves(x)[0])))
+    return minimize(watched, x, case.solver(), steps=case.steps, stop=None, key=0)
+
+
+@functools.cache
+def _breaking(cls: type[Problem]) -> type[Problem]:
+    """A subclass with the field `trap`: whether it breaks, and the first leaf of the only point where it does not."""
 
     def spoil(problem: Any, x: Any, out: Any) -> Any:
-        moved = jnp.any(jax.tree.leaves(x)[0] != first)
+        breaks, first = problem.trap
+        moved = breaks & jnp.any(jax.tree.leaves(x)[0] != first)
         return jax.tree.map(lambda a: jnp.where(moved, jnp.nan, a) if jnp.issubdtype(a.dtype, jnp.inexact) else a, out)
 
     def spoiled(name: str) -> Callable[..., Any]:
@@ -270,11 +290,8 @@ def _breaking(problem: Problem, first: Any) -> Problem:
         return lambda self, x, *rest: spoil(self, x, method(self, x, *rest))
 
     oracles = {name: spoiled(name) for name in ORACLES if hasattr(cls, name)}
-    made = type(f"Breaking{cls.__name__}", (cls,), oracles)
-    broken = object.__new__(made)
-    for field in dataclasses.fields(problem):
-        object.__setattr__(broken, field.name, getattr(problem, field.name))
-    return broken
+    trap = {"__annotations__": {"trap": Any}, "trap": eqx.field(kw_only=True)}
+    return type(f"Breaking{cls.__name__}", (cls,), oracles | trap)
 
 
 ORACLES = (
@@ -293,18 +310,14 @@ ORACLES = (
 
 
 def no_parameter_sized_copy(case: Case) -> None:
-    problem, x = case.problem("float32", None), case.start("float32")
+    """It reads the program of a run in float32. XLA has placed all copies before it optimizes machine code."""
+    options = {"args": (), "has_aux": False, "steps": case.steps, "stop": None, "key": 0, "record": None, "every": 1}
+    setup = prepare(case.problem("float32", None), case.start("float32"), case.solver(), **options)
+    (leaves, static), x, plan = Static.split(setup.parts), setup.x, setup.plan
     largest = max(a.nbytes for a in jax.tree.leaves(x))
-    solver = with_array_numbers(case.solver(), jnp.float32)
-    random = bool(solver.random or problem.random)
-    plan = chunk.Plan(problem.measures, random, keep_last_finite=False, record_each_step=True)
-
-    settings = with_array_numbers(chunk.Settings(jax.random.key(0) if plan.random else None, 1, ()), jnp.float32)
-    leaves, static = Static.split((problem, solver, settings))
-    carry, _ = jax.eval_shape(lambda leaves, x: chunk.start(*static.join(leaves), x, plan, 4), leaves, x)
-    compiled = chunk.compiled_advance.lower(
-        carry, leaves, np.int32(5), np.int32(1), np.float32(0), static=static, plan=plan
-    ).compile()
+    carry, _ = chunk.compiled_start(leaves, x, static=static, plan=plan, capacity=pacing.ROWS)
+    numbers = np.int32(5), np.int32(1), np.zeros((), setup.dtype)
+    compiled = chunk.advance_program(plan).lower(carry, leaves, *numbers, static=static, plan=plan).compile()
     shapes = {a.shape for a in jax.tree.leaves(x) if a.nbytes == largest}
     lines = [line.strip() for line in compiled.as_text().splitlines() if _copied(line) in shapes]
     if len(lines) > case.copies:
@@ -321,11 +334,11 @@ def _copied(line: str) -> tuple[int, ...] | None:
 
 
 def a_resumed_run_is_the_unbroken_one(case: Case, folder: Path) -> None:
-    whole = case.run(every=1)  # a run that is kept looks once more at a last point that is not recorded
+    whole = case.run(checkpoint=folder / "whole")  # a run that is kept looks at a last point that is not recorded
     with chunks_of(0.0):
-        case.run(steps=case.steps // 2, checkpoint=Checkpoint(folder, seconds=0), every=1)
-    resumed = case.run(checkpoint=folder, every=1)
-    if not (same(whole.x, resumed.x) and same(whole.history, resumed.history)):
+        case.run(steps=case.steps // 2, checkpoint=Checkpoint(folder / "parts", seconds=0))
+    resumed, plain = case.run(checkpoint=folder / "parts"), case.run()
+    if not all(same(run.x, resumed.x) and same(run.history, resumed.history) for run in (whole, plain)):
         raise Failure("a resumed run ends elsewhere: everything that a step needs belongs in the state")
     if whole.calls.as_dict() != resumed.calls.as_dict():
         raise Failure("a resumed run has another account of calls")

@@ -19,6 +19,7 @@ from fallline.distributed.sharded import Sharded
 KINDS = ("transformation", "solver", "round")
 STEPS = 50
 STEP = 0.05
+FEWER_STEPS = {"fzoos": 6}  # a round makes 106 queries, and a client keeps 500
 
 DRAW = np.random.default_rng(0)
 ROWS = DRAW.normal(size=(40, 5))
@@ -80,7 +81,7 @@ def test_the_first_call(name: str):
     row = catalog()[name]
     with jax.enable_x64(False):
         problem, start, is_regression = first_problem(row)
-        solution = minimize(problem, start, first_call(row), steps=STEPS, key=0)
+        solution = minimize(problem, start, first_call(row), steps=FEWER_STEPS.get(name, STEPS), key=0)
     before, after = float(solution.history["value"][0]), float(solution.value)
     assert after < before, f"{name}: the loss went from {before} to {after}"
     if is_regression:

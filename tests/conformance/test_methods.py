@@ -1,6 +1,5 @@
 """Every row of the catalog, against all that must hold for its kind."""
 
-import contextlib
 import re
 from pathlib import Path
 
@@ -11,9 +10,7 @@ from conformance.cases import CASES
 from conformance.checks import (
     CHECKS,
     a_resumed_run_is_the_unbroken_one,
-    chunks_do_not_matter,
     claims_are_complete,
-    no_parameter_sized_copy,
     unoptimized,
 )
 from fallline.claims.claim import Scale, Verdict, run
@@ -23,7 +20,6 @@ from fallline.claims.registry import KINDS, catalog
 TESTS = Path(__file__).resolve().parent.parent
 # Of the drivers those that are solvers, and so have a case.
 KINDS_RUN = ("solver", "transformation", "round")
-OPTIMIZED = (chunks_do_not_matter, no_parameter_sized_copy)
 RUNNABLE = [name for name, row in catalog().items() if row.kind in KINDS_RUN or name in CASES]
 # Claims whose verdict at the scale "smoke" differs from that of their evidence, which is measured at "small".
 AT_SMOKE_SCALE = {}
@@ -39,12 +35,15 @@ def _double():
 @pytest.mark.optimized
 @pytest.mark.parametrize("name", RUNNABLE)
 def test_a_solver_or_transformation_conforms(name, tmp_path, subtests):
-    """All checks of a method in one test, so that they share its compiled programs."""
+    """All checks of a method in one test, so that they share its compiled programs.
+
+    The first check compiles the run in float64 as for users, and most of the others use that program.
+    """
     assert name in CASES, f"{name}: write tests/conformance/cases/{catalog()[name].snake}.py"
     with subtests.test("a_resumed_run_is_the_unbroken_one"):
         a_resumed_run_is_the_unbroken_one(CASES[name], tmp_path)
-    for check in sorted(CHECKS, key=lambda check: check not in OPTIMIZED):
-        with subtests.test(check.__name__), contextlib.nullcontext() if check in OPTIMIZED else unoptimized():
+    for check in CHECKS:
+        with subtests.test(check.__name__), unoptimized():
             check(CASES[name])
 
 

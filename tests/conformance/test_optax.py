@@ -216,7 +216,8 @@ def test_a_missing_extra_argument_is_named(name):
 def test_spread_over_eight_devices():
     """All cases in one process, where XLA is told to have 8 devices."""
     environment = os.environ | {
-        "XLA_FLAGS": "--xla_force_host_platform_device_count=8",
+        "XLA_FLAGS": f"{os.environ.get('XLA_FLAGS', '')} --xla_force_host_platform_device_count=8",
+        "JAX_DISABLE_MOST_OPTIMIZATIONS": "1",  # programs are partitioned before their machine code is optimized
         "JAX_PLATFORMS": "cpu",
         "JAX_ENABLE_X64": "0",
     }

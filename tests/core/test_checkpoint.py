@@ -1,7 +1,6 @@
 """Checkpoints: the file, and runs that go on from it."""
 
 import contextlib
-import functools
 import os
 import resource
 import signal
@@ -301,18 +300,20 @@ import fallline as fl
 from fallline.core import checkpoint, pacing
 pacing.CHUNK_SECONDS = 0.02
 
-for _ in sys.stdin:  # each line asks for a process, which need not import all this again
+for line in sys.stdin:  # each line asks for a process, which need not import all this again
     process = os.fork()
     if process == 0:
         break
     print(process, flush=True)
     print(os.waitstatus_to_exitcode(os.waitpid(process, 0)[1]), flush=True)
+else:
+    sys.exit()
 
 def loss(x, rows):
     return jnp.mean(jnp.tanh(rows @ x) ** 2) + 0.5 * jnp.mean((x - 1) ** 2)
 
 rows = np.random.default_rng(0).normal(size=(400, 300)).astype(np.float32)
-method, folder, out = sys.argv[1:]
+method, (folder, steps, out) = sys.argv[1], line.split()
 solver = {
     "adam": fl.optimizer(optax.adam, learning_rate=1e-4),
     "perturbed": fl.descent.perturbed_gradient_descent(
@@ -320,7 +321,7 @@ solver = {
     ),  # slow, with a perturbation every 500 steps
 }[method]
 checkpoint = None if folder == "none" else fl.Checkpoint(folder, seconds=0.0)
-options = {"args": (rows,), "steps": 150_000, "stop": None, "key": 1, "every": 50}
+options = {"args": (rows,), "steps": int(steps), "stop": None, "key": 1, "every": 50}
 solution = fl.minimize(loss, np.zeros(300, np.float32), solver, checkpoint=checkpoint, **options)
 np.savez(out, x=solution.x, steps=solution.steps, **solution.history)
 """
@@ -329,27 +330,31 @@ np.savez(out, x=solution.x, steps=solution.steps, **solution.history)
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["adam", "perturbed"])
 def test_kill_9_at_random_moments_ends_in_the_arrays_of_the_unbroken_run(method, tmp_path):
-    """Ten kills for each of two methods."""
-    environment, folder, out = {**os.environ, "JAX_ENABLE_X64": "0"}, tmp_path / "run", tmp_path / "broken.npz"
-    run = functools.partial(subprocess.run, check=True, env=environment, timeout=120, stdin=subprocess.DEVNULL)
-    command = [sys.executable, "-c", SCRIPT, method]
-    run([*command, "none", str(tmp_path / "whole.npz")])
-    command += [str(folder), str(out)]
-    pipe = subprocess.PIPE
-    with subprocess.Popen(command, env=environment, stdin=pipe, stdout=pipe, text=True) as parent:
+    """Ten kills for each of two methods. The run then takes 2,000 more steps."""
+    folder, pipe = tmp_path / "run", subprocess.PIPE
+    cache = {"JAX_COMPILATION_CACHE_DIR": str(tmp_path / "cache"), "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0"}
+    command, environment = [sys.executable, "-c", SCRIPT, method], os.environ | cache
+    with subprocess.Popen(command, cwd=tmp_path, env=environment, stdin=pipe, stdout=pipe, text=True) as parent:
+
+        def start(*arguments):
+            print(*arguments, file=parent.stdin, flush=True)
+            return int(parent.stdout.readline())
+
         for moment in np.random.default_rng(0).uniform(0, 0.06, 10):
             before, begun = set(folder.glob("*")), time.monotonic()
-            print(file=parent.stdin, flush=True)
-            process = int(parent.stdout.readline())
+            process = start("run", 10**8, "broken.npz")
             while set(folder.glob("*")) == before and time.monotonic() - begun < 60:
                 time.sleep(0.002)
             time.sleep(moment)
             os.kill(process, signal.SIGKILL)
             assert int(parent.stdout.readline()) == -signal.SIGKILL
-        parent.kill()
-    assert not out.exists()
-    run(command)
-    whole, broken = np.load(tmp_path / "whole.npz"), np.load(out)
+        assert not (tmp_path / "broken.npz").exists()
+        taken = fl.read_checkpoint(folder).steps
+        assert taken > 0
+        for kept, out in (("run", "broken.npz"), ("none", "whole.npz")):
+            start(kept, taken + 2000, out)
+            assert int(parent.stdout.readline()) == 0
+    whole, broken = np.load(tmp_path / "whole.npz"), np.load(tmp_path / "broken.npz")
     assert set(whole.files) == set(broken.files)
     for name in whole.files:
         assert whole[name].tobytes() == broken[name].tobytes(), name

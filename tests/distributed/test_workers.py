@@ -193,9 +193,9 @@ if __name__ == "__main__":
     main()
 
 
-@pytest.fixture(scope="module")
-def found():
-    """What the script found."""
+@pytest.mark.slow
+def test_on_four_devices(subtests):
+    """All checks of what the script found are in one test, so that it runs once."""
     environment = os.environ | {
         "XLA_FLAGS": "--xla_force_host_platform_device_count=4",
         "JAX_PLATFORMS": "cpu",
@@ -203,11 +203,19 @@ def found():
     }
     done = subprocess.run([sys.executable, "-W", "error", __file__], env=environment, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
-    return json.loads(done.stdout)
+    for check in (
+        the_bits_do_not_depend_on_the_devices,
+        a_second_chunk_compiles_nothing,
+        without_exact_the_ends_are_close,
+        what_the_operations_do,
+        shares_are_equal,
+        the_account_of_the_transport_is_what_the_collectives_send,
+    ):
+        with subtests.test(check.__name__):
+            check(json.loads(done.stdout))
 
 
-@pytest.mark.slow
-def test_the_bits_do_not_depend_on_the_devices(found):
+def the_bits_do_not_depend_on_the_devices(found):
     """Point, memories, server, what is under way and history, after 7 rounds; `local` is in bfloat16."""
     ends = {name: set(end["digests"]) for name, end in found["ends"].items()}
     assert ends.keys() == RUNS.keys() and all(
@@ -217,16 +225,16 @@ def test_the_bits_do_not_depend_on_the_devices(found):
     assert len(set.union(*ends.values())) == len(RUNS)  # and each run has an end of its own
 
 
-def test_a_second_chunk_compiles_nothing(found):
+def a_second_chunk_compiles_nothing(found):
     assert {name: end["compiled"] for name, end in found["ends"].items()} == dict.fromkeys(RUNS, 1.0)
 
 
-def test_without_exact_the_ends_are_close(found):
+def without_exact_the_ends_are_close(found):
     """7 rounds of float32, in points of the size 1: simulated exactly, and side by side on devices."""
     assert found["ends"]["filtered"]["off"] < 1e-5
 
 
-def test_what_the_operations_do(found):
+def what_the_operations_do(found):
     seen = found["primitives"]
     assert seen["local"] == [2, 4]
     assert seen["ids"] == list(range(100, 108))
@@ -234,14 +242,14 @@ def test_what_the_operations_do(found):
     assert seen["mean"] == 0 and seen["hvp"] < 1e-6
 
 
-def test_shares_are_equal(found):
+def shares_are_equal(found):
     expected = "workers: got 6; expected a multiple of the 4 devices of the mesh, for equal shares"
     assert found["primitives"]["refused"] == expected
     expected = "blocks: got 6; expected a multiple of the 4 devices"
     assert found["primitives"]["refused sliced"] == expected
 
 
-def test_the_account_of_the_transport_is_what_the_collectives_send(found):
+def the_account_of_the_transport_is_what_the_collectives_send(found):
     for name, (sent, declared) in found["traffic"].items():
         assert sent == declared, name
 

@@ -56,17 +56,18 @@ def excess(variant, weights, offset):
     return errors @ errors / np.linalg.lstsq(design, y)[1][0]
 
 
-def regress(variant, method):
-    return ff.train(squares, {"w": np.zeros(3), "b": np.zeros(())}, clients_of(variant, TARGETS), method, held_out=0)
+def regress(variant, method, **options):
+    start = {"w": np.zeros(3), "b": np.zeros(())}
+    return ff.train(squares, start, clients_of(variant, TARGETS), method, held_out=0, **options)
 
 
 @pytest.mark.parametrize("name", METHODS | ONLY_FLAGGED)
 def test_a_regression(name):
-    is_flagged = name in ONLY_FLAGGED
+    is_flagged, options = name in ONLY_FLAGGED, {"rounds": 32} if name == "fzoos" else {}  # its rounds are costly
     for variant in VARIANTS if name == "fed_avg" else RAW:
         check(
             variant,
-            lambda variant=variant: regress(variant, (METHODS | ONLY_FLAGGED)[name]()),
+            lambda variant=variant: regress(variant, (METHODS | ONLY_FLAGGED)[name](), **options),
             lambda fit, variant=variant: excess(variant, fit.x["w"], fit.x["b"]) < (3 if is_flagged else 1.15),
             only_flagged=is_flagged,
         )
