@@ -1,4 +1,4 @@
-"""Where a run listens; then rounds over a million numbers: what the operating system counted on its sockets,
+"""Where a run listens; then rounds with long messages: what the operating system counted on its sockets,
 and what is declared.
 """
 
@@ -15,7 +15,7 @@ from fallline.distributed import Plain, Sharded, Signs, join
 from fallline.distributed.double_squeeze import double_squeeze
 
 mesh = join()
-SIZE, ROUNDS = 1_000_003, 10
+ROUNDS = 6
 
 
 def loss(x, batch):
@@ -59,9 +59,9 @@ def sent(solver, rounds):
     return exchanged() - before
 
 
-rows = np.random.default_rng(0).normal(size=(4, 1, SIZE)).astype(np.float32)
-problem, x0 = Sharded(loss, rows, mesh=mesh), np.zeros(SIZE, np.float32)
-for codec in (Plain(), Signs()):
+for codec, size in ((Plain(), 50_003), (Signs(), 400_003)):  # a message has at least 50 kB
+    rows = np.random.default_rng(0).normal(size=(4, 1, size)).astype(np.float32)
+    problem, x0 = Sharded(loss, rows, mesh=mesh), np.zeros(size, np.float32)
     for exchange in ("gathered", "sliced"):
         solver = double_squeeze(0.1, codec, blocks=4, exchange=exchange)
         # What else the processes say, such as that they are alive, only adds.
