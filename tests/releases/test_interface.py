@@ -20,17 +20,6 @@ from fallline._deprecated.renamed import ATTRIBUTES, NAMES
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated; use :DeprecationWarning")
 
-# Parts of the loop, its files and its drivers that modules exported for each other. No documentation has named them.
-INTERNAL = {
-    "core.checkpoint:digest",
-    "core.chunk:COUNTED",
-    "core.chunk:MEASURED",
-    "core.chunk:Point",
-    "core.chunk:compile_together",
-    "distributed.processes:BEAT_SECONDS",
-    "policy.rollout:train",
-}
-
 # Signatures that an adapter serves, so that `inspect` does not show them. `test_programs.py` calls each.
 ADAPTED = {
     "1e5e96e": {
@@ -82,7 +71,7 @@ def defined_at(thing):
 def check_module(release, line):
     path, _, names = line.partition(":")
     module = importlib.import_module(absolute(path))
-    return [f"{name} is gone" for name in names.split() if not (hasattr(module, name) or f"{path}:{name}" in INTERNAL)]
+    return [f"{name} is gone" for name in names.split() if not hasattr(module, name)]
 
 
 def check_bases(release, line):

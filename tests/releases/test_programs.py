@@ -9,6 +9,7 @@ import pickle
 import subprocess
 import sys
 import warnings
+from pathlib import Path
 
 import equinox as eqx
 import jax
@@ -295,3 +296,16 @@ def test_a_checkpoint_is_loaded_by_its_header(tmp_path):
         assert checkpoint.load({"run": "a"})["['x']"].tolist() == [0, 1]
         with pytest.raises(fl.InputError, match="its run is different"):
             checkpoint.load({"run": "b"})
+
+
+@pytest.mark.slow
+def test_parts_of_the_loop_that_are_gone():
+    from fallline.core import checkpoint, chunk
+    from fallline.policy import Policy, PolicyProblem, point_mass, policy_gradient, rollout
+
+    stored = fl.read_checkpoint(Path(__file__).parent / "files" / "1e5e96e" / "adam")
+    with pytest.warns(DeprecationWarning, match="is deprecated; use "):
+        digest, point, train = checkpoint.digest, chunk.Point(1.0, 2.0), rollout.train
+    assert digest(np.float32([0.3, -0.2, 0.5, 0.1])) == stored.about["start"] and point.norm == 2
+    mass = point_mass()
+    assert "no clear gain" in train(PolicyProblem(mass), Policy(mass), policy_gradient(), steps=0, key=0).status.cause

@@ -1,14 +1,50 @@
-"""Released functions that the library itself no longer has."""
+"""Released names that the library itself no longer has."""
 
+import hashlib
+import re
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jaxtyping import Array, Float
+
+from .places import load
+
+BEAT_SECONDS = 0.5
+MEASURED = ("value", "gradient_norm")
+COUNTED = ("calls.gradient", "calls.value", "calls.hvp", "calls.minibatch")
+
+
+class Point(NamedTuple):
+    """The value and the norm of the gradient at a point."""
+
+    value: Array
+    norm: Array
 
 
 def dense(product: Callable[[Array], Array], n: int, dtype: Any, batch: int = 64) -> Float[Array, "n n"]:
     """The matrix of a linear map, column by column, `batch` products at a time."""
     columns = jax.lax.map(lambda i: product(jax.nn.one_hot(i, n, dtype=dtype)), jnp.arange(n), batch_size=batch)
     return columns.T
+
+
+def digest(tree: Any) -> str:
+    """A hash of the arrays of a pytree and of everything static in it, the same in every process."""
+    leaves, structure = jax.tree.flatten(tree)
+    total = hashlib.sha256(re.sub(r"0x[0-9a-f]+", "", str(structure)).encode())
+    for leaf in leaves:
+        if load("core.hosts:is_spread")(leaf):
+            total.update(load("core.tracing.fingerprint:fingerprint")(leaf).encode())
+        elif hasattr(leaf, "dtype"):
+            array = np.ascontiguousarray(jax.random.key_data(leaf) if load("core.trees:is_key")(leaf) else leaf)
+            total.update(f"{array.dtype}{array.shape}".encode() + array.tobytes())
+        else:
+            total.update(re.sub(r"0x[0-9a-f]+", "", repr(leaf)).encode())
+    return total.hexdigest()[:32]
+
+
+def train(problem: Any, policy: Any, solver: Any, **options: Any) -> Any:
+    """`minimize` from a policy; the status says if nothing was gained."""
+    return load("policy.training:train")(problem, lambda standardize: policy, solver, **options)

@@ -103,6 +103,13 @@ NAMES: dict[str, str] = {
     ":transformed_loss": "inference:transformed_loss",
     ":tree_transform": "inference:tree_transform",
     "clustering.k_means:look": "parts.k_means:evaluate_centers",
+    "core.checkpoint:digest": "_deprecated.removed:digest",
+    "core.chunk:COUNTED": "_deprecated.removed:COUNTED",
+    "core.chunk:MEASURED": "_deprecated.removed:MEASURED",
+    "core.chunk:Point": "_deprecated.removed:Point",
+    "core.chunk:compile_together": "core.chunk:compile_in_parallel",
+    "distributed.processes:BEAT_SECONDS": "_deprecated.removed:BEAT_SECONDS",
+    "policy.rollout:train": "_deprecated.removed:train",
     "core.chunk:Numbers": "core.chunk:Settings",
     "core.chunk:Pace": "core.pacing:Pace",
     "core.chunk:pace_of": "core.pacing:pace_of",
@@ -128,6 +135,12 @@ NAMES: dict[str, str] = {
 
 # What to use in place of a name that only `removed.py` still defines.
 REPLACEMENTS: dict[str, str] = {
+    "_deprecated.removed:BEAT_SECONDS": "fallline launch --heartbeat",
+    "_deprecated.removed:COUNTED": 'the names "calls.<oracle>" for the oracles in Calls.counts',
+    "_deprecated.removed:MEASURED": "Problem.measures",
+    "_deprecated.removed:Point": "the dictionary that Problem.measure returns",
+    "_deprecated.removed:digest": "fallline.core.tracing.fingerprint.fingerprint",
+    "_deprecated.removed:train": "fallline.minimize",
     "_deprecated.removed:dense": "jax.jacfwd(product)(jnp.zeros(n, dtype))",
 }
 

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 from collections.abc import Callable, Sequence
-from pathlib import Path
 from typing import Any, Unpack
 
 import equinox as eqx
@@ -16,7 +14,6 @@ from jaxtyping import Float, PyTree
 
 from ..core import inputs, loop, trees
 from ..core.calls import Calls
-from ..core.checkpoint import Checkpoint
 from ..core.errors import InputError, check_count, check_fraction, guard, warn
 from ..core.options import LoopOptions, check_options
 from ..core.result import Quality, Result
@@ -29,6 +26,7 @@ from ..distributed.node_problems import LinearLoss
 from ..distributed.replicas import ReplicaState
 from ..distributed.slopes import with_mean_inputs
 from ..parts.column_causes import Causes, causes_in
+from ..parts.released_runs import first_format
 from .assessment import shortfalls
 from .clients import Clients, as_clients, hold_out, is_finite, length, shares, take
 from .conditioning import conditioned, sample_of
@@ -202,7 +200,7 @@ def train(
         loss.check_classes(problem.rows)
 
     sample = sample_of(problem, trees.real_dtype(x))
-    suited = conditioned(problem, x, method, sample, keep_variables=_has_own_variables(options.get("checkpoint")))
+    suited = conditioned(problem, x, method, sample, keep_variables=bool(first_format(options.get("checkpoint"))))
     posed, start, solver, variables = suited[:4]
     if callable(callback := options.get("callback")):  # `minimize` knows only the arrays that it steps in
 
@@ -259,23 +257,6 @@ def train(
         baseline=None if np.isnan(constant).all() else _mean(constant),
         variables=variables,
     )
-
-
-def _has_own_variables(checkpoint: Checkpoint | str | Path | None) -> bool:
-    """Whether the run in a folder steps in the model's own variables, as all runs that began in format 2 do.
-
-    An empty file in the folder records this, since the next checkpoints have the current format.
-    """
-    if checkpoint is None:
-        return False
-    checkpoint = Checkpoint.of(checkpoint)
-    saved, marker = checkpoint.load(), Path(checkpoint.folder) / "own-variables"
-    with contextlib.suppress(OSError):  # a folder that is read-only gets no further checkpoints either
-        if saved is None:
-            marker.unlink(missing_ok=True)
-        elif saved.format < 3:
-            marker.touch()
-    return saved is not None and (saved.format < 3 or marker.exists())
 
 
 def _doubts(causes: Causes, is_cured: bool, *, has_failed: bool) -> tuple[str, ...]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import re
 from collections.abc import Callable
 from typing import Any, Unpack
 
@@ -14,6 +15,7 @@ import optax
 from jaxtyping import Array, PyTree
 
 from ..core import loop, trees
+from ..core.checkpoint import read_checkpoint
 from ..core.errors import InputError, check_positive, is_traced
 from ..core.inputs import as_arrays
 from ..core.optimizer import optimizer
@@ -21,6 +23,7 @@ from ..core.options import RecordOptions
 from ..core.setup import check_key
 from ..core.solver import Solver
 from ..core.stopping import StoppingRule, gradient_norm
+from ..parts.released_runs import first_format
 from . import starts
 from .learned.plug_and_play import plug_and_play
 from .losses import Loss
@@ -88,7 +91,8 @@ def recover(
 
     def solve(op: Any) -> Recovered:
         problem, drawn = Recovery(op, y, structure, loss), check_key(key, "the start")
-        chosen, x0 = default_solver(problem) if solver is None else solver, begin(problem, init, drawn)
+        first = _start_of_format_1(problem, init) if first_format(options.get("checkpoint")) == 1 else init
+        chosen, x0 = default_solver(problem) if solver is None else solver, begin(problem, first, drawn)
         return run(problem, x0, chosen, noise=noise, steps=steps, stop=stop, key=drawn, **options)
 
     is_vector = structure is None or type(structure) is Vector
@@ -111,12 +115,29 @@ def run(
     check_positive("noise", noise)
     if isinstance(stop, str) and stop == "auto" and isinstance(solver, Solver):
         stop = solver.stopping() and default_stop(problem)  # a solver without a rule ends by its own test
+        stop = _rule_of_format_1(options.get("checkpoint")) or stop
     found = judged(problem, loop.run(problem, x0, solver, stop=stop, throw=throw, **options), noise)
     if isinstance(getattr(problem, "structure", None), PSD | TwoFactors):
         found = dataclasses.replace(found, warnings=(*found.warnings, *warn_if_uneven(problem.op)))
     if throw:
         found.raise_for_status()
     return found
+
+
+def _start_of_format_1(problem: Recovery, init: Any) -> Any:
+    """`init` for a run that began in format 1, whose random vectors had the norm that intensities would tell."""
+    if isinstance(init, str) and init in ("auto", "random") and type(problem.structure) is Vector:
+        norm = jnp.sqrt(jnp.sum(jnp.abs(problem.y)) / problem.gain)
+        return init if problem.loss.phaseless else starts.random(float(norm / problem.scale))
+    return init
+
+
+def _rule_of_format_1(checkpoint: Any) -> StoppingRule | None:
+    """The tolerance with which a run of format 1 began: the default has changed since."""
+    if first_format(checkpoint) != 1:
+        return None
+    found = re.fullmatch(r"gradient_norm\(([\d.]+(?:e[-+]\d+)?)\)", read_checkpoint(checkpoint).about["stop"][0])
+    return gradient_norm(float(found[1])) if found else None
 
 
 def begin(problem: Recovery, init: Any, key: Array) -> PyTree:

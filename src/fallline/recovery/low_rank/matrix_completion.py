@@ -61,6 +61,7 @@ from ...core.options import RecordOptions
 from ...core.setup import check_key
 from ...core.solver import Solver
 from ...core.stopping import StoppingRule
+from ...parts.released_runs import first_format
 from ..operators import as_plain, check_shape
 from ..operators.entries import Entries
 from ..problem import Recovery
@@ -207,6 +208,7 @@ def matrix_completion(
         )
     if known and method == "auto":
         has_defaults = not psd and step_size is None and isinstance(init, str) and isinstance(stop, str)
+        has_defaults = has_defaults and not first_format(options.get("checkpoint"))
         method = "alternating_least_squares" if has_defaults and _is_ill_conditioned(problem, sizes) else "gradient"
         if method != "gradient":
             problem = eqx.tree_at(lambda p: p.structure.balance, problem, 0.0)

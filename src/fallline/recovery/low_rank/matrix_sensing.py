@@ -57,6 +57,7 @@ from ...core.optimizer import optimizer
 from ...core.options import RecordOptions
 from ...core.solver import Solver
 from ...core.stopping import StoppingRule
+from ...parts.released_runs import first_format
 from ..operators import Operator, as_operator
 from ..problem import Recovery
 from ..recover import recover
@@ -142,7 +143,7 @@ def matrix_sensing(
     if step_size is not None:
         check_positive("step_size", step_size)
     op = as_operator(op)
-    if step_size is None:
+    if step_size is None and not first_format(options.get("checkpoint")):
         y = as_floats("y", y, "a real floating array", finite=False)
         op, y = with_small_mean(op, y) if is_traced(y) or np.isfinite(y).all() else (op, y)
     small = isinstance(init, str) and init == "random"

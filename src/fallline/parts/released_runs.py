@@ -1,0 +1,30 @@
+"""Whether the run in a folder began in an earlier release, so that a driver must keep that release's defaults."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+
+from ..core.checkpoint import Checkpoint
+
+__all__ = ["first_format"]
+
+_FORMATS = (1, 2)  # those of releases whose drivers took the data as they were given
+
+
+def first_format(checkpoint: Checkpoint | str | Path | None) -> int | None:
+    """The format of a run's first checkpoint if that was 1 or 2, else None.
+
+    An empty file in the folder records this, since the next checkpoints have the current format.
+    """
+    if checkpoint is None:
+        return None
+    checkpoint = Checkpoint.of(checkpoint)
+    saved, markers = checkpoint.load(), {n: Path(checkpoint.folder) / f"began-in-format-{n}" for n in _FORMATS}
+    with contextlib.suppress(OSError):  # a folder that is read-only gets no further checkpoints either
+        if saved is None:
+            for marker in markers.values():
+                marker.unlink(missing_ok=True)
+        elif saved.format in markers:
+            markers[saved.format].touch()
+    return None if saved is None else next((n for n in _FORMATS if saved.format == n or markers[n].exists()), None)

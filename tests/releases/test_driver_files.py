@@ -1,0 +1,24 @@
+"""A driver continues the run of a release as that release would have, although its defaults have changed."""
+
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+from releases.stored_drivers import RECOVERIES, SINCE_7E26F2F, STEPS, STORED_STEPS, point
+
+FILES = Path(__file__).parent / "files"
+RUNS = RECOVERIES | SINCE_7E26F2F
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("release", "name"), [*(("1e5e96e", name) for name in RECOVERIES), *(("7e26f2f", name) for name in RUNS)]
+)
+def test_a_run_resumes_twice_and_ends_where_the_release_does(release, name, tmp_path, recwarn):
+    stored = FILES / f"{release}_drivers"
+    folder = shutil.copytree(stored / name, tmp_path / name)
+    RUNS[name](steps=STORED_STEPS + 2, checkpoint=folder)
+    assert any("continuing from" in str(warning.message) for warning in recwarn)
+    run = RUNS[name](steps=STEPS, checkpoint=folder)
+    np.testing.assert_allclose(point(run), np.load(stored / f"{name}.npy"), rtol=1e-3, atol=1e-5)
