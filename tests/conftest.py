@@ -24,6 +24,30 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
+def _skip_where_nnx_is_used():
+    """A new JAX can be ahead of Flax. Then `from flax import nnx` gives a stand-in, whose use skips the test."""
+    import flax
+
+    try:
+        importlib.import_module("flax.nnx")
+    except (ImportError, AttributeError) as error:
+        reason = f"flax.nnx cannot be imported with JAX {jax.__version__}: {error}"
+
+        class Absent(type):
+            def __getattr__(cls, name):
+                if name.startswith("_") or name == "pytestmark":
+                    raise AttributeError(name)
+                return cls
+
+            def __call__(cls, *arguments, **options):
+                pytest.skip(reason, allow_module_level=True)
+
+        flax.nnx = Absent("nnx", (), {})
+
+
+_skip_where_nnx_is_used()
+
+
 def pytest_configure(config):
     """Share compiled programs between test processes and between runs: compiling is most of what the tests do."""
     folder = os.environ.get("FALLLINE_TEST_CACHE", config.rootpath / ".pytest_cache" / "jax")
