@@ -7,6 +7,8 @@ import optax
 import pytest
 
 import fallline as fl
+from conformance.cases import CASES
+from conformance.checks import no_parameter_sized_copy
 from fallline.descent.diffgrad import diffgrad, scale_by_diffgrad
 
 
@@ -115,3 +117,7 @@ def test_bad_numbers(options, words):
 def test_parameters_that_are_not_real(params):
     with pytest.raises(fl.InputError, match="params: got"):
         diffgrad(0.1).init(params)
+
+
+def test_a_compiled_loop_does_not_copy_the_last_gradient():
+    no_parameter_sized_copy(CASES["diffgrad"])

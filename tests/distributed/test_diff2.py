@@ -87,3 +87,14 @@ def test_the_budget_is_spread_over_the_rounds_of_train():
 def test_bad_input(options):
     with pytest.raises(InputError, match=f"^{next(iter(options))}:"):
         minimize(clients(), START, diff2(**options), key=0)
+
+
+class AbsentFromWalks(Absent):
+    def walk(self, client, *rest):
+        return super().walk(client, *rest)._replace(value=jnp.where(client.number == self.absent, jnp.nan, 0))
+
+
+def test_the_local_steps_are_left_to_a_client_who_has_replied():
+    solver = AbsentFromWalks(**vars(diff2(0.1, local_steps=2, sampled=0.5)), absent=1)
+    run = minimize(Clients(flat, [np.zeros(4), np.zeros(4)]), np.zeros(2), solver, steps=8, key=0)
+    assert run.state.missed.tolist() == [0, 8]

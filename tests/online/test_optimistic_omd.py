@@ -226,3 +226,14 @@ def test_the_best_fixed_point_is_found_however_poor_the_learner(dtype):
     played = play_stream(lambda w, row: (row[0] @ w - row[1]) ** 2, np.zeros(2), (rows, rows @ [-40, 0.5]), 200.0)
     assert played.is_exact and np.mean(played.best_losses) < 1e-4
     assert not played.success and "center and scale" in played.warnings[0]
+
+
+def test_the_search_for_the_best_fixed_point_is_accelerated(x64):
+    """At a condition number of 10⁵, its 2,000 steps would close a few percent of the distance without momentum."""
+    rows, best = np.array([[1.0, 0.0], [0.0, 3e-3]]), np.array([0.3, 0.6])
+    rows = np.concatenate([rows, rows])
+    targets = rows @ best + 1e-4 * np.array([1, 1, -1, -1])
+    played = play_stream(
+        lambda w, row: (row[0] @ w - row[1]) ** 2, np.zeros(2), (rows, targets), optimistic_omd(Ball(1.0))
+    )
+    np.testing.assert_allclose(played.best, best, atol=2e-3)

@@ -41,3 +41,8 @@ def test_normal_alternatives_differentiate_the_third_moment():
 
     draws = np.array(jax.jit(jax.grad(term, (0, 1)))(jnp.ones(90_000), jnp.full(90_000, 2.0)))
     assert np.all(np.abs(draws.mean(axis=1) - [15, 12]) < 4 * draws.std(axis=1) / 300)
+
+
+def test_the_alternative_to_a_coin_is_its_other_side():
+    sides, _ = bernoulli_alternatives(jnp.array([0.0, 1.0]), jnp.array([0.3, 0.3]))
+    assert sides.tolist() == [[1, 0]]

@@ -15,7 +15,6 @@ def test_aloha_pays_for_lone_packets_and_fines_each_colliding_pair(x32):
     np.testing.assert_allclose(np.mean(after, axis=0), np.where(packets == 5, 5, 0.6), atol=0.05)
 
 
-@pytest.mark.slow
 def test_one_push_of_the_point_mass():
     _, state, reward, _ = jax.jit(point_mass().step)(None, np.ones(2), -50.0)
     assert [*state.tolist(), float(reward)] == pytest.approx([1.18, 0.6, np.exp(-2 * 1.18**2) - 0.05], abs=1e-6)

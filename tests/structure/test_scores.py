@@ -15,7 +15,6 @@ BITS = RNG.random((200, 5)) < 1 / (1 + np.exp(-TABLE))
 OTHERS = np.arange(5) != 4
 
 
-@pytest.mark.slow
 def test_lasso():
     score = Lasso(TABLE.T @ TABLE / 200, 0.3)
     expected = LassoRegression(0.3, fit_intercept=False, tol=1e-10).fit(TABLE[:, OTHERS], TABLE[:, 4]).coef_

@@ -104,3 +104,8 @@ def test_a_plan_that_is_too_large():
 def test_bad_input(options, message):
     with pytest.raises(InputError, match=message):
         sinkhorn(costs(X, Y), **{"eta": 1.0, **options})
+
+
+def test_a_start_at_the_solution_takes_no_step(x64):
+    plan = solved(X)
+    assert plan.steps > 0 and sinkhorn(costs(X, Y), eta=3.0, start=plan, tolerance=1e-10).steps == 0

@@ -1,0 +1,13 @@
+"""What the assessment of a training takes for class labels."""
+
+import numpy as np
+import pytest
+
+from fallline.federated.assessment import _has_classes
+
+
+@pytest.mark.parametrize(
+    ("targets", "expected"), [(np.arange(60) % 3, True), (np.arange(60), False), (np.arange(60) % 2 + 0.5, False)]
+)
+def test_a_few_whole_numbers_are_classes(targets, expected):
+    assert _has_classes((np.zeros((60, 2)), targets)) is expected
