@@ -7,8 +7,6 @@ import optax
 import pytest
 
 import fallline as fl
-from conformance.cases import CASES
-from conformance.checks import no_parameter_sized_copy
 from fallline.descent.diffgrad import diffgrad, scale_by_diffgrad
 
 
@@ -120,4 +118,12 @@ def test_parameters_that_are_not_real(params):
 
 
 def test_a_compiled_loop_does_not_copy_the_last_gradient():
-    no_parameter_sized_copy(CASES["diffgrad"])
+    update, x = diffgrad(0.1), jnp.ones(1000)
+
+    def step(carry, gradient):
+        change, state = update.update(gradient, carry[1])
+        return (carry[0] + change, state), None
+
+    loop = jax.jit(lambda carry, gradients: jax.lax.scan(step, carry, gradients)[0], donate_argnums=0)
+    text = loop.lower((x, update.init(x)), jnp.ones((5, 1000))).compile().as_text()
+    assert not [line for line in text.splitlines() if "f32[1000]" in line and " copy(" in line]

@@ -1,5 +1,7 @@
 """Optimistic online mirror descent against the paper's formulas in NumPy, its identities, and what it refuses."""
 
+from types import SimpleNamespace
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -9,7 +11,7 @@ from scipy.optimize import brentq, minimize
 from fallline import InputError
 from fallline.online import optimistic_omd, play_stream
 from fallline.online.exp_concave_omd import nearest
-from fallline.online.stream import _play_few
+from fallline.online.stream import _best_fixed_point, _play_few
 from fallline.parts.prox import L1, Ball, Box, Simplex
 
 RNG = np.random.default_rng(0)
@@ -230,10 +232,7 @@ def test_the_best_fixed_point_is_found_however_poor_the_learner(dtype):
 
 def test_the_search_for_the_best_fixed_point_is_accelerated(x64):
     """At a condition number of 10⁵, its 2,000 steps would close a few percent of the distance without momentum."""
-    rows, best = np.array([[1.0, 0.0], [0.0, 3e-3]]), np.array([0.3, 0.6])
-    rows = np.concatenate([rows, rows])
-    targets = rows @ best + 1e-4 * np.array([1, 1, -1, -1])
-    played = play_stream(
-        lambda w, row: (row[0] @ w - row[1]) ** 2, np.zeros(2), (rows, targets), optimistic_omd(Ball(1.0))
-    )
-    np.testing.assert_allclose(played.best, best, atol=2e-3)
+    curvatures, best = np.array([1.0, 1e-5]), np.array([0.3, 0.6])
+    problem = SimpleNamespace(value=lambda x: jnp.sum(curvatures * (x - best) ** 2))
+    found = jax.jit(lambda x: _best_fixed_point(problem, Ball(1.0), x, jnp.ones(())))(np.zeros(2))
+    np.testing.assert_allclose(found.x, best, atol=2e-3)
