@@ -66,11 +66,11 @@ def test_indices_alone_say_the_shape(tmp_path):
     ("content", "words"),
     [
         ("1,2\n3\n", r"line 2: 1 cells; expected 2"),
-        ("1,2\n3,four\n", r"line 2: .*four"),
-        ("a,b\n", "at least one line of numbers"),
-        ("", "at least one line of numbers"),
-        (",\n,\n", "no known entry"),
-        ("1,inf\n", "an infinite entry"),
+        ("1,2\n3,four\n", "'four' in column y, line 2"),
+        ("a,b\n", "without data"),
+        ("", "without data"),
+        ("a,b\nNA,NA\n", "no known entry"),
+        ("1,inf\n", "'inf' in column y, line 1"),
     ],
 )
 def test_faults_of_a_table(content, words, tmp_path):
@@ -98,7 +98,7 @@ def test_faults_of_arrays(arrays, words, tmp_path):
 
 def test_faults_of_files(tmp_path):
     for name, words in {
-        "a.txt": r"\.npy, \.csv or \.mtx file of a matrix, or a \.npz file with matrix, .* rows, columns and values",
+        "a.txt": "a table: a text file .*No such file",
         "a.npz": "No such file",
         "a.mtx": "Matrix Market",
     }.items():

@@ -29,4 +29,4 @@ def test_wrong_columns_are_named(tmp_path):
     with pytest.raises(InputError, match="client: got 'persons'.*did you mean 'person'"):
         clients(table(tmp_path, 1), "persons", "exercise")
     with pytest.raises(InputError, match="'up' in column exercise, line 2"):
-        clients(table(tmp_path, 1), "person", "always")
+        clients(table(tmp_path, 1), "person", "always", features="force,exercise")

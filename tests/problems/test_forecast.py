@@ -40,7 +40,11 @@ def test_a_season_that_spoils_only_later_steps_is_a_poor_fit(tmp_path):
         assert made.judge(minimize(made.problem, made.start(None), made.solver)).status.ending is ending
 
 
-def test_the_newest_row_first_is_refused(tmp_path):
-    (tmp_path / "a.csv").write_text("month,sales\n2024-02,3\n2024-01,1\n2023-12,4\n2023-11,2")
-    with pytest.raises(InputError, match="the oldest row first"):
-        forecast(str(tmp_path / "a.csv"))
+@pytest.mark.filterwarnings("ignore:Do not trust the intervals")
+def test_the_newest_row_first_gives_the_same_forecast(tmp_path):
+    rows = [f"{2000 + i},{x}" for i, x in enumerate(np.random.default_rng(0).normal(size=20).cumsum())]
+    said = []
+    for order in (rows, rows[::-1]):
+        (tmp_path / "a.csv").write_text("\n".join(["year,sales", *order]))
+        said.append(forecast(str(tmp_path / "a.csv"), ahead=1).measure(None))
+    assert said[0] == said[1]

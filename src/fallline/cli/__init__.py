@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import os
 import sys
 import traceback
@@ -10,6 +11,7 @@ from collections.abc import Sequence
 
 from ..core.checkpoint import CheckpointError
 from ..core.errors import InputError
+from ..data.reading import printable
 
 __all__ = ["main"]
 
@@ -29,8 +31,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
     from .commands import app
 
+    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors != "backslashreplace":
+        sys.stdout.reconfigure(errors="backslashreplace")  # for a console whose encoding lacks ± or a column's letters
     code, shown = 0, warnings.formatwarning
-    warnings.formatwarning = lambda message, *_, **__: f"fallline: {message}\n"
+    warnings.formatwarning = lambda message, *_, **__: printable(f"fallline: {message}\n")
     try:
         code = app(
             [argument for argument in arguments if argument != "--debug"],
@@ -64,5 +68,5 @@ def _fail(code: int, message: str, error: BaseException, debug: bool) -> int:
     """Print an error in one line, with `debug` the traceback too; returns the code."""
     if debug:
         traceback.print_exception(error)
-    print(f"fallline: {' '.join(message.split())}", file=sys.stderr)
+    print(printable(f"fallline: {' '.join(message.split())}"), file=sys.stderr)
     return code

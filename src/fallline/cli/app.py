@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
+import sys
 import textwrap
+from collections.abc import Iterable
 from typing import Annotated, Any
 
 import jax
@@ -14,6 +17,8 @@ from .. import __version__
 from ..core.errors import InputError
 from ..core.records import plain
 from ..core.status import Ending
+from ..data.options import TableOptions
+from ..data.reading import Reading, printable
 
 __all__ = [
     "DIVERGED",
@@ -24,12 +29,14 @@ __all__ = [
     "WORKER_LOST",
     "Flag",
     "Options",
+    "Reader",
     "Settings",
     "app",
     "check_seed",
     "command_line",
     "print_json",
     "print_measured",
+    "print_read",
     "use_precision",
     "wrap",
 ]
@@ -49,6 +56,7 @@ EXIT = {Ending.CONVERGED: 0, Ending.DIVERGED: DIVERGED, Ending.INTERRUPTED: INTE
 Settings = Annotated[tuple[str, ...], Parameter(name="--set", consume_multiple=False, negative=())]
 Options = Annotated[tuple[str, ...], Parameter(name="--option", consume_multiple=False, negative=())]
 Flag = Annotated[bool, Parameter(negative=())]
+Reader = Annotated[TableOptions | None, Parameter(name="*", group="Reading tables")]
 
 
 def use_precision(bits: str) -> None:
@@ -73,14 +81,25 @@ def command_line(name: str, *words: str, **given: Any) -> str:
 
 def print_json(content: Any) -> int:
     """Print a result as JSON; returns the exit code 0."""
-    print(json.dumps(plain(content), indent=2, ensure_ascii=False))
+    text = json.dumps(plain(content), indent=2, ensure_ascii=False)
+    try:
+        text.encode(getattr(sys.stdout, "encoding", None) or "utf-8")
+    except UnicodeEncodeError:
+        text = json.dumps(plain(content), indent=2)
+    print(re.sub("[\x7f-\x9f]", lambda found: f"\\u{ord(found[0]):04x}", text))  # JSON escapes the other controls
     return 0
 
 
 def print_measured(measured: Any) -> None:
     """Print what a problem reports about a point, such as an error or an accuracy, one value on each line."""
     for name, value in measured.items():
-        print(f"{name}: {value}" if isinstance(value, str) else f"{name}: {value:.6g}")
+        print(printable(f"{name}: {value}" if isinstance(value, str) else f"{name}: {value:.6g}"))
+
+
+def print_read(readings: Iterable[Reading]) -> None:
+    """Print what was read from each file."""
+    for reading in readings:
+        print(reading, flush=True)
 
 
 def wrap(text: str, first: str, rest: str) -> str:

@@ -10,8 +10,19 @@ from ..core.certificate import Certificate, Verdict
 from ..core.errors import InputError
 from ..core.records import environment
 from ..report import folder as reports
-from .app import Flag, Options, app, check_seed, command_line, print_json, print_measured, use_precision
-from .target import Target, check_code, find_problem, is_built_in, parse_settings
+from .app import (
+    Flag,
+    Options,
+    Reader,
+    app,
+    check_seed,
+    command_line,
+    print_json,
+    print_measured,
+    print_read,
+    use_precision,
+)
+from .target import Target, check_code, find_problem, is_built_in, parse_settings, with_reader
 
 
 @app.command
@@ -31,6 +42,7 @@ def certify(
     trust: Flag = False,
     json: Flag = False,
     quiet: Flag = False,
+    reader: Reader = None,
 ) -> int:
     """Find out what kind of point that is: a minimum, a saddle (with a direction that leaves it), or not stationary.
 
@@ -64,6 +76,7 @@ def certify(
         Print nothing but errors.
     """
     check_seed(seed)
+    option = with_reader(option, reader, problem)
     named, folder, chosen = problem, Path(problem), parse_settings("--option", option)
     # If a folder has the name of a built-in problem, `--at` means the problem.
     of_run = folder.is_dir() and (at is None or not is_built_in(problem))
@@ -107,6 +120,7 @@ def certify(
         "precision": int(precision),
         "seed": seed,
         "measure": measured,
+        **target.read(),
         **environment(),
     }
     if out is not None:
@@ -114,6 +128,7 @@ def certify(
     if json:
         return print_json({**about, **certificate.evidence()})
     if not quiet:
+        print_read(target.readings)
         print(certificate)
         print_measured(measured)
         if out is not None:

@@ -6,7 +6,7 @@ import math
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import numpy as np
 from cyclopts import Parameter
@@ -14,14 +14,19 @@ from cyclopts import Parameter
 from ..core.certificate import Verdict
 from ..core.errors import InputError, check_choice
 from ..core.records import environment, in_words
-from ..data.table import Table, read_table
+from ..data.options import TableOptions
+from ..data.reading import printable
 from ..fitting.curve import Data, Fit, Point
 from ..fitting.curve import fit as fit_formula
-from ..fitting.formula import ARGUMENT, FUNCTIONS, Formula, parse
-from ..report.fit import Picture, write_fit
+from ..fitting.formula import ARGUMENT, Formula
+from ..problems.instance import Output, Sheet
+from ..report.fit import Picture, line_over, write_fit
 from ..report.folder import check_folder
-from .app import EXIT, NOT_CONVERGED, Flag, app, command_line, print_json, use_precision, wrap
+from .app import EXIT, NOT_CONVERGED, Flag, Reader, app, command_line, print_json, print_read, use_precision, wrap
 from .target import parse_settings
+
+if TYPE_CHECKING:
+    from .fit_data import Columns
 
 Values = Annotated[tuple[str, ...], Parameter(consume_multiple=False, negative=())]
 
@@ -30,7 +35,7 @@ _POINTS = 500  # of the drawn curve
 
 @app.command
 def fit(
-    data: Path,
+    data: Annotated[Path, Parameter(allow_leading_hyphen=True)],
     formula: Annotated[str, Parameter(allow_leading_hyphen=True)],
     /,
     *,
@@ -38,9 +43,13 @@ def fit(
     start: Values = (),
     lower: Values = (),
     upper: Values = (),
+    parameters: Values = (),
+    time_unit: Literal["seconds", "minutes", "hours", "days", "weeks", "years"] | None = None,
+    time_origin: str | None = None,
     out: Path | None = None,
     json: Flag = False,
     quiet: Flag = False,
+    reader: Reader = None,
 ) -> int:
     """Fit a formula to data: its parameters with their errors, and whether other minima are near.
 
@@ -49,11 +58,11 @@ def fit(
     Parameters
     ----------
     data
-        A text file with columns of numbers, such as .csv. Its first line may name them; otherwise they are x, y,
-        column3, …
+        A table: a text file such as .csv, a workbook, a Parquet file, or - for standard input. Without a header its
+        columns are x, y, column3, …
     formula
         Names of columns are data, all other names are parameters. `signal = …` says which column is fitted; by default
-        it is y, or the first one that the formula does not use.
+        it is y, or the first column of numbers that the formula does not use. Quote a name with signs: 'Temp-C'.
     sigma
         The column with the standard errors of the fitted one, in its units.
     start
@@ -62,16 +71,26 @@ def fit(
         Lower bounds of parameters, such as a=0,b=0.
     upper
         Upper bounds of parameters.
+    parameters
+        Names that are parameters although they look like a constant or a misspelled column, such as e,X.
+    time_unit
+        The unit in which dates are counted. By default days, or hours or seconds for a short record.
+    time_origin
+        The date that counts as 0, such as 2024-01-01. By default the earliest one.
     out
-        A new folder for the report: a page with data, curve, confidence band and residuals.
+        A new folder for the report: a page with data, curve and residuals, and parameters and fitted values as CSV.
     json
         Print the result as JSON.
     quiet
         Print nothing but errors.
     """
+    from ..data.table import read_table  # only the commands that read a table load Arrow
+    from .fit_data import read_columns, read_equation
+
     use_precision("64")
-    table = read_table(data)
-    left, model = _read(formula, table, sigma)
+    table = read_table(data, reader)
+    items = [part for item in (*parameters, *start, *lower, *upper) for part in item.split(",")]
+    left, model = read_equation(formula, table, sigma, {item.partition("=")[0].strip() for item in items})
     names = [name for name in model.names if name not in table.names]
     given = _values("--start", start, names)
     low, high = _values("--lower", lower, names), _values("--upper", upper, names)
@@ -81,10 +100,14 @@ def fit(
             raise InputError("--upper", f"{name}={most:g}", f"more than its lower bound, {least:g}")
         if not least <= given.get(name, least) <= most:
             raise InputError("--start", f"{name}={given[name]:g}", f"a number from {least:g} to {most:g}, its bounds")
-    if len(table.rows) < len(names):
+    errors = None if sigma is None else table.find(sigma, "--sigma")
+    columns = read_columns(table, left, model, errors, time_unit, time_origin)
+    count = len(columns.targets)
+    if count < len(names):
         expected = f"at least as many as the formula has parameters, {len(names)}: {', '.join(names)}"
-        raise InputError("DATA", f"{len(table.rows)} rows", expected)
-    known = _data(table, left, model, sigma)
+        raise InputError("DATA", f"{count} rows", expected)
+    inputs = {name: columns.values[name] for name in model.names if name not in names}
+    known = Data(inputs, columns.targets, None if errors is None else columns.values[errors])
     if out is not None:
         check_folder(out)
     found = fit_formula(model, known, given, bounds, progress=False if quiet else "auto")
@@ -93,25 +116,30 @@ def fit(
         raise InputError(ARGUMENT, got, "a formula that is defined for all rows, or other values by --start")
     solution = found.solution
     verdict = str(solution.status) if solution.certificate is None else str(solution.certificate.verdict)
+    flags = {"sigma": sigma, "start": start, "lower": lower, "upper": upper, "parameters": parameters}
+    flags |= {"time-unit": time_unit, "time-origin": time_origin}
     about: dict[str, Any] = {
-        "command": command_line("fit", str(data), formula, sigma=sigma, start=start, lower=lower, upper=upper),
+        "command": command_line("fit", str(data), formula, *_reader_flags(reader), **flags),
         "formula": f"{left.text} = {model.text}",
-        "rows": len(table.rows),
-        "degrees of freedom": len(table.rows) - len(names),
+        "rows": count,
+        "degrees of freedom": count - len(names),
         "status": solution.status.name,
         "verdict": verdict,
         "parameters": _parameters(found),
         "measures": solution.measures,
         "starts": {"tried": found.starts, "ended here": found.reached},
         "other minima": [{"R²": share, "parameters": point} for share, point in found.others],
+        "read": [columns.reading.about()],
         **environment(),
     }
     if out is not None:
-        write_fit(out, about, _picture(found, left.text), _rows(found), _search(found))
+        picture, outputs = _picture(found, left, columns), _outputs(found, left, columns)
+        write_fit(out, about, picture, _rows(found), _search(found), outputs)
     if json:
         print_json(about)
     elif not quiet:
-        print(f"{about['formula']}, {len(table.rows)} rows, {len(table.rows) - len(names)} degrees of freedom")
+        print_read([columns.reading])
+        print(printable(f"{about['formula']}, {count} rows, {count - len(names)} degrees of freedom"))
         print(solution)
         if solution.uncertainty is None:
             print("\n".join(f"  {name}  {value}" for name, value in _rows(found)))
@@ -125,44 +153,10 @@ def fit(
     return EXIT.get(solution.status.ending, NOT_CONVERGED)
 
 
-def _read(text: str, table: Table, sigma: str | None) -> tuple[Formula, Formula]:
-    """The two sides of the formula, of which the left one has columns only."""
-    if sigma is not None:
-        check_choice("--sigma", sigma, table.names)
-    left, equals, right = text.partition("=")
-    model = parse(right if equals else left)
-    columns = ", ".join(table.names)
-    if not set(model.names) & set(table.names):
-        functions = ", ".join(FUNCTIONS)
-        raise InputError(ARGUMENT, f"{text!r} without a column", f"one of {columns}, and functions such as {functions}")
-    if set(model.names) <= set(table.names):
-        raise InputError(ARGUMENT, f"{text!r} without a parameter", f"a name that is no column ({columns})")
-    if equals:
-        target = parse(left)
-        for name in target.names:
-            check_choice(f"{ARGUMENT}, left of '='", name, table.names)
-        if target.names:
-            return target, model
-        raise InputError(ARGUMENT, f"{text!r} without a column left of '='", f"one of {columns}")
-    unused = [name for name in table.names if name not in model.names and name != sigma]
-    if not unused:
-        raise InputError(ARGUMENT, f"{text!r}, which uses all columns ({columns})", "one that is left to be fitted")
-    return parse("y" if "y" in unused else unused[0]), model
-
-
-def _data(table: Table, left: Formula, model: Formula, sigma: str | None) -> Data:
-    inputs = {name: table.numbers(name) for name in model.names if name in table.names}
-    with np.errstate(all="ignore"):
-        targets = np.asarray(left({name: table.numbers(name) for name in left.names}, np))
-    if not np.isfinite(targets).all():
-        line = table.rows[int(np.argmin(np.isfinite(targets)))][0]
-        raise InputError(ARGUMENT, f"{left.text!r}, which is not finite in line {line}", "finite numbers to fit")
-    errors = None if sigma is None else table.numbers(sigma)
-    if errors is not None and not (errors > 0).all():
-        row = int(np.argmin(errors > 0))
-        got = f"{errors[row]:g} in column {sigma}, line {table.rows[row][0]}"
-        raise InputError("--sigma", got, "standard errors above 0")
-    return Data(inputs, targets, errors)
+def _reader_flags(reader: TableOptions | None) -> list[str]:
+    """The flags that repeat these options."""
+    given = (reader or TableOptions()).given()
+    return [f"--{name.replace('_', '-')}={value}" for name, value in given.items()]
 
 
 def _values(flag: str, items: Sequence[str], names: Sequence[str]) -> Point:
@@ -200,15 +194,34 @@ def _search(found: Fit) -> str:
     return f"{found.starts} starts were tried: {found.reached} led to a fit as good as this, none to a better one."
 
 
-def _picture(found: Fit, target: str) -> Picture:
+def _picture(found: Fit, left: Formula, columns: Columns) -> Picture:
     """Over the formula's column; where it has several, over the fitted values."""
     data, fitted = found.data, found.at(found.data.inputs)
     if len(data.inputs) == 1:
-        ((label, x),) = data.inputs.items()
-        line = np.linspace(x.min(), x.max(), _POINTS)
-        grid = {label: line}
+        ((name, x),) = data.inputs.items()
+        label, line = columns.labels[name], line_over(x)
+        grid = {name: line}
     else:
-        order = np.argsort(fitted)
+        order = np.argsort(fitted)[np.linspace(0, len(fitted) - 1, min(len(fitted), _POINTS)).astype(int)]
         label, x, line = "fitted value", fitted, fitted[order]
         grid = {name: values[order] for name, values in data.inputs.items()}
-    return Picture((label, target), x, data.targets, data.sigma, fitted, line, found.at(grid), found.band(grid))
+    labels = (label, columns.labels[left.tree] if isinstance(left.tree, str) else left.text)
+    return Picture(labels, x, data.targets, data.sigma, fitted, line, found.at(grid), found.band(grid))
+
+
+def _outputs(found: Fit, left: Formula, columns: Columns) -> dict[str, Output]:
+    """The parameters, and the rows with their fitted values, as tables."""
+    parameters = _parameters(found)
+    numbers = [np.array([one[key] for one in parameters.values()], float) for key in ("value", "standard error")]
+    fitted, band = found.at(found.data.inputs), found.band(found.data.inputs)
+    table: list[tuple[str, Any]] = [("line", columns.lines), *columns.dates.items()]
+    table += [(columns.labels[name], values) for name, values in columns.values.items()]
+    table += [] if isinstance(left.tree, str) else [(left.text, columns.targets)]
+    table += [("fitted", fitted), ("residual", columns.targets - fitted)]
+    table += [] if band is None else [("lower 95%", fitted - band), ("upper 95%", fitted + band)]
+    estimates = Sheet(["parameter", "value", "standard error"], [list(parameters), *numbers])
+    rows = Sheet([name for name, _ in table], [values for _, values in table])
+    return {
+        "parameters.csv": Output("the parameters with their standard errors", estimates),
+        "fitted.csv": Output("each row with its fitted value, its residual and the confidence band", rows),
+    }

@@ -17,8 +17,20 @@ from ..report import folder as reports
 from ..report.race import row_of, write_race
 from ..solvers.race import Race
 from ..solvers.race import race as run_race
-from .app import DIVERGED, INTERRUPTED, Flag, Options, Settings, app, command_line, print_json, use_precision
-from .target import choose_solver, find_problem, parse_settings, usable_options
+from .app import (
+    DIVERGED,
+    INTERRUPTED,
+    Flag,
+    Options,
+    Reader,
+    Settings,
+    app,
+    command_line,
+    print_json,
+    print_read,
+    use_precision,
+)
+from .target import choose_solver, find_problem, parse_settings, usable_options, with_reader
 
 Weights = Annotated[tuple[str, ...], Parameter(name="--weights", consume_multiple=False, negative=())]
 
@@ -39,6 +51,7 @@ def race(
     out: Path | None = None,
     json: Flag = False,
     quiet: Flag = False,
+    reader: Reader = None,
 ) -> int:
     """Compare several solvers: run them from the same starts until each has spent the same cost on oracle calls.
 
@@ -73,6 +86,7 @@ def race(
     """
     check_count("--seeds", seeds, 1)
     use_precision(precision)
+    option = with_reader(option, reader, problem)
     target = find_problem(problem, parse_settings("--option", option))
     entries = _entries(with_)
     chosen = _settings_of(entries, set_)
@@ -102,12 +116,14 @@ def race(
         "precision": int(precision),
         "init": None if init is None else str(init),
         "interrupted": result.interrupted,
+        **target.read(),
     }
     if out is not None:
         write_race(out, result, about)
     if json:
         print_json({**about, "table": [row_of(row) for row in result.table()], **environment()})
     elif not quiet:
+        print_read(target.readings)
         print(result)
         if out is not None:
             print(f"report: {out / 'index.html'}")

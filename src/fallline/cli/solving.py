@@ -24,20 +24,23 @@ from ..core.solver import Solver
 from ..core.status import Ending
 from ..core.stopping import StoppingRule, gradient_norm
 from ..report import folder as reports
+from ..report.outputs import write_outputs
 from .app import (
     EXIT,
     NOT_CONVERGED,
     Flag,
     Options,
+    Reader,
     Settings,
     app,
     check_seed,
     command_line,
     print_json,
     print_measured,
+    print_read,
     use_precision,
 )
-from .target import Target, check_code, choose_solver, find_problem, parse_settings, usable_options
+from .target import Target, check_code, choose_solver, find_problem, parse_settings, usable_options, with_reader
 
 _KEPT = "solve.json"
 _FORMAT = 1
@@ -78,7 +81,7 @@ def solve(
     *,
     with_: Annotated[str | None, Parameter(name="--with")] = None,
     set_: Settings = (),
-    data: Path | None = None,
+    data: Annotated[Path | None, Parameter(allow_leading_hyphen=True)] = None,
     option: Options = (),
     steps: int = 10_000,
     tolerance: float | None = None,
@@ -89,6 +92,7 @@ def solve(
     checkpoint: Path | None = None,
     json: Flag = False,
     quiet: Flag = False,
+    reader: Reader = None,
 ) -> int:
     """Minimize a problem from its starting point.
 
@@ -102,7 +106,7 @@ def solve(
     set_
         NAME=VALUE, an option of the solver; repeat for more.
     data
-        A file with your data, for a built-in problem with the option `data`.
+        A file with your data, for a built-in problem with the option `data`; `-` reads a table from standard input.
     option
         NAME=VALUE, an option of a built-in problem; repeat for more.
     steps
@@ -116,7 +120,7 @@ def solve(
     precision
         Bits of a real number.
     out
-        A new folder for the report: page, figures, arrays, and the command that repeats the run.
+        A new folder for the report: the answer, page, figures, arrays, and the command that repeats the run.
     checkpoint
         A new folder where the run is saved every few seconds, for `fallline resume`.
     json
@@ -126,7 +130,11 @@ def solve(
     """
     check_seed(seed)
     if data is not None:
-        option = (*option, f"data={data.resolve()}")
+        piped = str(data) == "-" or data.is_fifo()
+        if piped and checkpoint is not None:
+            raise InputError("--data", data, "a file, which `resume` can read again, with --checkpoint")
+        option = (*option, f"data={data if piped else data.resolve()}")
+    option = with_reader(option, reader, problem)
     names = [None if path is None else str(path) for path in (init, out)]
     call = _Call(problem, with_, set_, option, steps, tolerance, names[0], seed, precision, names[1])
     if out is not None:
@@ -219,6 +227,8 @@ def _run(call: _Call, checkpoint: Path | None, json: bool, quiet: bool) -> int:
     chosen = parse_settings("--set", call.set)
     solver, stop = _method(call, target, chosen)
     start = target.starts(call.init)(jax.random.key(call.seed))
+    if not (json or quiet):
+        print_read(target.readings)
     try:
         with _kept(checkpoint, call), usable_options(solver.name, call.set):
             solution = loop.run(
@@ -237,7 +247,7 @@ def _run(call: _Call, checkpoint: Path | None, json: bool, quiet: bool) -> int:
             raise
         raise CheckpointError(f"{error}; remove it to start again from the beginning") from None
     solution = target.judge(solution)
-    about = {
+    about: dict[str, Any] = {
         "command": _command(call),
         "problem": target.about(),
         "solver": {"name": call.solver or solver.name, "options": chosen},
@@ -248,9 +258,11 @@ def _run(call: _Call, checkpoint: Path | None, json: bool, quiet: bool) -> int:
         "init": call.init,
         "checkpoint": None if checkpoint is None else str(checkpoint.resolve()),
         "measure": target.measure(solution.x),
+        **target.read(),
     }
     prices = getattr(target.problem, "prices", COST)  # a plain function has the common oracles
     if call.out is not None:
+        about |= _write_outputs(Path(call.out), target, solution)
         pictures = {} if target.view is None else target.view(start, solution.x)
         reports.write_run(Path(call.out), solution, start, about, pictures, prices)
     if json:
@@ -259,10 +271,19 @@ def _run(call: _Call, checkpoint: Path | None, json: bool, quiet: bool) -> int:
         print(solution)
         print_measured(about["measure"])
         if call.out is not None:
+            for name, what in about.get("outputs", {}).items():
+                print(f"{what}: {Path(call.out) / name}")
             print(f"report: {Path(call.out) / 'index.html'}")
         if not solution.status.converged:
             print(f"fallline: {solution.status.name}: {_advice(solution, checkpoint)}", file=sys.stderr)
     return EXIT.get(solution.status.ending, NOT_CONVERGED)
+
+
+def _write_outputs(folder: Path, target: Target, solution: Solution) -> dict[str, Any]:
+    """Write the answer in the user's terms; returns the entry for JSON that lists its files."""
+    outputs = target.outputs(solution.x)
+    write_outputs(folder, outputs)
+    return {"outputs": {name: output.description for name, output in outputs.items()}} if outputs else {}
 
 
 def _method(call: _Call, target: Target, chosen: dict[str, Any]) -> tuple[Solver, StoppingRule | str]:

@@ -27,7 +27,10 @@ from ..core.solution import Solution
 from ..core.solver import Solver
 from ..core.stopping import StoppingRule
 from ..core.sweep import draws_starts
+from ..data.options import TableOptions
+from ..data.reading import Reading
 from ..problems import PROBLEMS, Instance, instance, options
+from ..problems.instance import Output
 from ..report.points import load_point
 
 __all__ = [
@@ -39,6 +42,7 @@ __all__ = [
     "optax_factories",
     "parse_settings",
     "usable_options",
+    "with_reader",
 ]
 
 _OPTAX = str(Path(optax.__file__).parent)
@@ -65,6 +69,12 @@ class Target:
     solver: Solver | None = None
     stop: StoppingRule | None = None
     judge: Callable[[Solution], Solution] = lambda solution: solution
+    readings: Sequence[Reading] = ()
+    outputs: Callable[[PyTree], Mapping[str, Output]] = lambda x: {}
+
+    def read(self) -> dict[str, Any]:
+        """What was read from the user's files, as an entry for JSON."""
+        return {"read": [reading.about() for reading in self.readings]} if self.readings else {}
 
     def start(self, key: Array) -> PyTree | None:
         """The problem's own starting point, if it has one."""
@@ -127,6 +137,19 @@ def parse_settings(flag: str, settings: Sequence[str]) -> dict[str, Any]:
     return found
 
 
+def with_reader(option: tuple[str, ...], reader: TableOptions | None, problem: str) -> tuple[str, ...]:
+    """The items of `--option`, and the flags of the table reader as the option `read`.
+
+    **Raises:** `InputError` for such flags where the problem reads no table.
+    """
+    given = {} if reader is None else reader.given()
+    if given and not (is_built_in(problem) and "read" in options(problem.replace("_", "-"))):
+        tabular = ", ".join(name for name in PROBLEMS if "read" in options(name))
+        flag = f"--{next(iter(given)).replace('_', '-')}"
+        raise InputError(flag, f"the problem {problem}", f"one that reads a table: {tabular}")
+    return (*option, f"read={given!r}") if given else option
+
+
 def is_built_in(name: str) -> bool:
     """Whether a built-in problem has this name, with hyphens or underscores."""
     return name.replace("_", "-") in PROBLEMS
@@ -150,7 +173,7 @@ def find_problem(name: str, chosen: Mapping[str, Any]) -> Target:
 
 def _target(name: str, chosen: Mapping[str, Any], made: Instance) -> Target:
     fields = (made.problem, made.start, made.description, made.answer, made.measure, made.draw)
-    return Target(name, chosen, *fields, made.view, made.solver, made.stop, made.judge)
+    return Target(name, chosen, *fields, made.view, made.solver, made.stop, made.judge, made.readings, made.outputs)
 
 
 def check_code(name: str, kept: Path, begun: Path, *, trust: bool) -> None:

@@ -27,7 +27,9 @@ def spellings(columns: Sequence[str]) -> dict[str, str]:
 
 def _without_unit(name: str) -> str:
     """`time` of `time (s)`, `time [s]` and `time / s`; but `log(x)` is not `log`."""
-    return re.sub(r"\s+\([^()]*\)$|\s*\[[^\[\]]*\]$|\s+/\s+\S+$", "", name)
+    if re.match(r"(?i)(log\d*|ln|exp|sqrt|abs|sin|cos|tan)\(", name):
+        return name
+    return re.sub(r"\s*(?:[(（][^()]*[)）]|\[[^\[\]]*\])$|\s+/\s+\S+$", "", name)
 
 
 def _forms(name: str) -> set[str]:

@@ -21,8 +21,10 @@ from jaxtyping import Array, Float
 
 from ..core.errors import InputError, check_choice, check_count, check_positive
 from ..core.optimizer import optimizer
-from ..data.files import IMAGES, read_image, read_patterns
+from ..data.files import read_patterns
+from ..data.images import IMAGES, load_image
 from ..data.packaged import PHOTOGRAPHS, photograph
+from ..data.reading import Reading
 from ..recovery.losses import LOSSES
 from ..recovery.operators import CodedDiffraction
 from ..recovery.operators import coded_diffraction as random_masks
@@ -30,11 +32,13 @@ from ..recovery.problem import Recovery
 from ..recovery.recover import default_stop
 from ..recovery.result import judged
 from ..recovery.starts import start
-from .instance import Images, Instance, real
+from .instance import Images, Instance, Output, real
+from .phase_retrieval import signal_output
 
 __all__ = ["coded_diffraction"]
 
 _LOSSES = {name: loss for name, loss in LOSSES.items() if loss.phaseless}
+_MEASUREMENTS = 15e6  # pixels times patterns that a run holds in 4 GB
 
 
 def coded_diffraction(
@@ -43,6 +47,7 @@ def coded_diffraction(
     patterns: int = 12,
     noise: float = 0.1,
     seed: int = 0,
+    megapixels: float | None = None,
 ) -> Instance:
     """Recover a photograph from the magnitudes of its coded diffraction patterns.
 
@@ -53,6 +58,7 @@ def coded_diffraction(
     - `loss`: intensity, truncated-poisson, amplitude, truncated-amplitude or reweighted-amplitude.
     - `patterns`: the number of masks L, with values in {±1, ±i}; `seed` draws them. Not for measured data.
     - `noise`: the largest relative misfit of the magnitudes with which a run counts as converged.
+    - `megapixels`: a larger image file is reduced to this size; by default to 15 divided by `patterns`.
 
     The image is real; with measured data it is complex if the masks are.
 
@@ -63,15 +69,24 @@ def coded_diffraction(
     check_count("patterns", patterns, 1)
     check_count("seed", seed, 0)
     check_positive("noise", noise)
+    if megapixels is not None:
+        check_positive("megapixels", megapixels)
+    readings: list[Reading] = []
     chosen = _LOSSES[loss]()
     image: Float[np.ndarray, "height width"] | None = None
-    named = "china" if data is None else data
+    named = "china" if data is None else str(data)
     if named in PHOTOGRAPHS or Path(named).suffix.lower() in IMAGES:
-        image = photograph(named) if named in PHOTOGRAPHS else read_image(named)
+        if named in PHOTOGRAPHS:
+            image = photograph(named)
+        else:
+            most = _MEASUREMENTS / patterns if megapixels is None else 1e6 * megapixels
+            image, reading = load_image(named, colored=False, most=most)
+            readings.append(reading)
         op = random_masks(jax.random.key(seed), image.shape, patterns)
         intensities = np.asarray(jnp.abs(op.mv(jnp.asarray(real(image)))) ** 2)
     elif Path(named).suffix.lower() == ".npz":
         masks, intensities = read_patterns(named)
+        readings.append(Reading(Path(named).name, "NumPy", f"masks and patterns of shape {masks.shape}"))
         op = CodedDiffraction(masks.astype(np.result_type(real(0).dtype, np.complex64)))
     else:
         kinds = f"an image ({', '.join(IMAGES)}), a .npz file with masks and magnitudes, or {', '.join(PHOTOGRAPHS)}"
@@ -93,6 +108,15 @@ def coded_diffraction(
             shots["the photograph"] = image
         return shots
 
+    def outputs(x: Array) -> dict[str, Output]:
+        picture = _upright(x, image)
+        if image is not None:
+            return {"recovered.png": Output("the recovered image", picture)}
+        if picture.ndim != 2:
+            return {"signal.csv": signal_output(x)}
+        scaled = picture / (picture.max() or 1)
+        return {"recovered.png": Output("the modulus of the image, its largest value white", scaled)}
+
     step_size = {"intensity": 0.1, "truncated-poisson": 0.2, "reweighted-amplitude": 4.0}.get(loss, 1.0)
     size = f"{' × '.join(map(str, op.shape))} pixels, {op.masks.shape[0]} patterns"
     return Instance(
@@ -105,6 +129,8 @@ def coded_diffraction(
         solver=optimizer(optax.sgd, learning_rate=step_size),
         stop=default_stop(problem, 1e-9),
         judge=lambda solution: judged(problem, solution, noise),
+        readings=readings,
+        outputs=outputs,
     )
 
 

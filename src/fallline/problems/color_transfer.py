@@ -28,10 +28,11 @@ from ..core.solution import Solution
 from ..core.solver import Solver, State, evaluate
 from ..core.status import Ending
 from ..core.stopping import StoppingRule
-from ..data.files import read_colors
+from ..data.images import load_image
 from ..data.packaged import colored_photograph
+from ..data.reading import Reading
 from ..transport import Plan, costs, sinkhorn_newton_sparse
-from .instance import Images, Instance, overruled, real
+from .instance import Images, Instance, Output, overruled, real
 
 __all__ = ["Palette", "color_transfer"]
 
@@ -110,20 +111,32 @@ class SinkhornNewtonSparse(Solver):
         return State(calls=state.calls + Calls(gradient=1), done=jnp.bool_(True), **found)
 
 
-def color_transfer(data: str | None = None, like: str | None = None, levels: int = 16, eta: float = 1200.0) -> Instance:
+def color_transfer(
+    data: str | None = None, like: str | None = None, levels: int = 16, eta: float = 1200.0, megapixels: float = 16.0
+) -> Instance:
     """Give a photograph the colors of another one.
 
     **Arguments:**
     - `data`, `like`: image files. By default scikit-learn's `china.jpg` gets the colors of `flower.jpg`.
     - `levels`: of the grid on which colors are collected, for each of red, green and blue.
     - `eta`: how closely the plan follows the shortest way, in units of the largest distance of two colors.
+    - `megapixels`: a larger image is reduced to this size.
 
     **Raises:** `InputError` for a file that is no image, or a number out of range.
     """
     check_count("levels", levels, 2)
     check_positive("eta", eta)
-    picture = colored_photograph("china") if data is None else read_colors(data)
-    other = colored_photograph("flower") if like is None else read_colors(like)
+    check_positive("megapixels", megapixels)
+    readings: list[Reading] = []
+
+    def colors(file: str | None, default: str, argument: str) -> np.ndarray:
+        if file is None:
+            return colored_photograph(default)
+        pixels, reading = load_image(str(file), colored=True, most=1e6 * megapixels, argument=argument)
+        readings.append(reading)
+        return pixels
+
+    picture, other = colors(data, "china", "--data"), colors(like, "flower", "like")
     mine, theirs = Palette.of(picture, levels), Palette.of(other, levels)
     farthest = max(float(np.max(np.sum((theirs.colors - color) ** 2, axis=1))) for color in mine.colors) or 1.0
     arrays = (mine.colors, theirs.colors, mine.shares, theirs.shares, eta / farthest)
@@ -136,8 +149,11 @@ def color_transfer(data: str | None = None, like: str | None = None, levels: int
             "mean distance that a color moves": float(np.sqrt(max(float(plan.cost), 0))),
         }
 
+    def recolored(v: Array) -> np.ndarray:
+        return mine.recolor(picture, problem.plan(jnp.asarray(v)).move())
+
     def view(first: Array, v: Array) -> Images:
-        found = mine.recolor(picture, problem.plan(jnp.asarray(v)).move())
+        found = recolored(v)
         return {"the photograph": picture, "the colors to take": other, "the photograph in these colors": found}
 
     def judge(solution: Solution) -> Solution:
@@ -158,4 +174,6 @@ def color_transfer(data: str | None = None, like: str | None = None, levels: int
         view=view,
         solver=SinkhornNewtonSparse(),
         judge=judge,
+        readings=readings,
+        outputs=lambda v: {"recolored.png": Output("the photograph in the other colors", recolored(v))},
     )

@@ -8,8 +8,7 @@ and the run starts there. The intervals are those of `inference.forecast` around
 
 from __future__ import annotations
 
-import re
-from pathlib import Path
+from collections.abc import Mapping
 from typing import Any
 
 import jax.numpy as jnp
@@ -17,15 +16,14 @@ import numpy as np
 import scipy
 from jaxtyping import Array
 
-from ..core.errors import InputError, check_choice, check_count
+from ..core.errors import InputError, check_count
 from ..core.residuals import Residuals
 from ..core.solution import Solution
 from ..core.status import Ending
 from ..data.packaged import nile
-from ..data.table import read_table
 from ..inference import forecasting
 from ..solvers.trust_region import trust_region
-from .instance import Fan, Images, Instance, overruled, real
+from .instance import Fan, Images, Instance, Output, Sheet, overruled, real
 
 __all__ = ["forecast"]
 
@@ -37,21 +35,40 @@ def forecast(
     lags: Any = None,
     level: float = 0.9,
     bootstrap: bool = False,
+    time: str | bool | None = None,
+    read: Mapping[str, Any] | None = None,
 ) -> Instance:
     """Forecast the next values of a series and their total, and say how often such intervals held in its past.
 
     **Arguments:**
-    - `data`: a `.csv` file with a row for each time, the oldest first. By default the yearly flow of the Nile.
-    - `column`: the name of the series; the last column by default.
+    - `data`: a table with a row for each time. By default the yearly flow of the Nile.
+    - `column`: the name of the series; by default the last column of numbers.
     - `ahead`: how many steps.
     - `lags`: on how many earlier values one depends, 1 by default, or on which: `1,12,13` for months with a season.
     - `level`: the probability of the intervals.
     - `bootstrap`: correct the bias of least squares, for a short record that wanders. The check is made without it.
+    - `time`: the column that orders the rows, or False for the order of the file. By default the first one with dates,
+      or one with a name such as `year`.
+    - `read`: options of the table reader (`fallline.data.options.TableOptions`), such as `{"decimal": "comma"}`.
 
     **Raises:** `InputError` for a file that cannot be used, an unknown column, and as `inference.forecast` does.
     """
     check_count("ahead", ahead, 1)
-    name, y = ("the Nile's yearly flow", nile()) if data is None else _read(Path(data), column)
+    if data is None:
+        name, y, axis, readings = "the Nile's yearly flow", nile(), "year", ()
+        times = 1871 + np.arange(len(y) + ahead)
+    else:
+        from ..data.series import read_series
+        from ..data.table import read_table
+
+        series = read_series(read_table(str(data), read, "--data"), None if column is None else str(column), time)
+        name, y, axis, readings = (
+            f"{series.name} in {series.reading.file}",
+            series.values,
+            series.time,
+            (series.reading,),
+        )
+        times = np.concatenate([series.times, series.following(ahead)])
     found = forecasting.forecast(y, ahead, lags=1 if lags is None else lags, bootstrap=bootstrap)
     table, percent = found.table(level), f"{100 * level:g}%"
     said = {step: f"{median}, {percent} from {low} to {high}" for step, (median, low, high) in table.items()}
@@ -65,7 +82,13 @@ def forecast(
 
     def view(first: Array, x: Array) -> Images:
         intervals = {percent: found.interval(level), f"{percent} by plug-in": found.plug_in.interval(level)}
-        return {name: Fan(y, found.median(), intervals)}
+        return {name: Fan(y, found.median(), intervals, times, axis)}
+
+    def outputs(x: Array) -> dict[str, Output]:
+        header = ["step", axis, "median", f"lower {percent}", f"upper {percent}"]
+        numbers = map(np.asarray, (found.median(), *found.interval(level)))
+        sheet = Sheet(header, [np.arange(1, ahead + 1), _written(times[len(y) :]), *numbers])
+        return {"forecast.csv": Output("the forecast of each step with its interval", sheet)}
 
     def judge(solution: Solution) -> Solution:
         if past is None:
@@ -86,6 +109,8 @@ def forecast(
         view=view,
         solver=trust_region(),
         judge=judge,
+        readings=readings,
+        outputs=outputs,
     )
 
 
@@ -93,12 +118,7 @@ def _predict(x: Array, design: Array) -> Array:
     return design @ x
 
 
-def _read(path: Path, column: Any) -> tuple[str, np.ndarray]:
-    table = read_table(path)
-    name = table.names[-1] if column is None else str(column)
-    check_choice("column", name, table.names)
-    times = [cells[0] for _, cells in table.rows]
-    are_dates = name != table.names[0] and all(re.fullmatch(r"(1[6-9]|20)\d\d([-/]\d\d.*)?", time) for time in times)
-    if are_dates and sorted(times) != times == sorted(times, reverse=True):
-        raise InputError("data", f"{path}, which runs from {times[0]} back to {times[-1]}", "the oldest row first")
-    return f"{name} in {path.name}", table.numbers(name)
+def _written(times: np.ndarray) -> list[str]:
+    from ..data.dates import in_words
+
+    return in_words(times)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -15,8 +15,9 @@ from ..core.solution import Solution
 from ..core.solver import Solver
 from ..core.status import Ending
 from ..core.stopping import StoppingRule
+from ..data.reading import Reading
 
-__all__ = ["Classes", "Fan", "Images", "Instance", "overruled", "real"]
+__all__ = ["Classes", "Fan", "Images", "Instance", "Output", "Sheet", "overruled", "real"]
 
 
 class Classes(NamedTuple):
@@ -27,11 +28,30 @@ class Classes(NamedTuple):
 
 
 class Fan(NamedTuple):
-    """A series, the medians of its next steps, and by name the lower and upper ends of intervals around them."""
+    """A series, the medians of its next steps, and by name the lower and upper ends of intervals around them.
+
+    `times` are those of the record and of the steps, by default their numbers; `time` says what they are.
+    """
 
     record: Float[np.ndarray, " n"]
     medians: Float[np.ndarray, " steps"]
     intervals: Mapping[str, tuple[Any, Any]]
+    times: np.ndarray | None = None
+    time: str = "row"
+
+
+class Sheet(NamedTuple):
+    """A table: the names of its columns, if it has any, and the columns, as arrays of numbers or lists of text."""
+
+    header: Sequence[str] | None
+    columns: Sequence[Any]
+
+
+class Output(NamedTuple):
+    """An answer that is written as a file: what it is, and a table or an image with values from 0 to 1."""
+
+    description: str
+    content: Sheet | np.ndarray
 
 
 Images = Mapping[str, Float[np.ndarray, "height width"] | Classes | Fan]
@@ -59,6 +79,8 @@ class Instance:
     - `view`: `(start, x) -> {title: image}`, if points can be shown as images.
     - `solver`, `stop`: the default method and stopping rule.
     - `judge`: `solution -> solution`, which changes the status if the answer does not explain the data.
+    - `readings`: what was read from the user's files.
+    - `outputs`: `x -> {name of a file: Output}`, the answer in the user's terms.
     """
 
     problem: Problem
@@ -71,6 +93,8 @@ class Instance:
     solver: Solver | None = None
     stop: StoppingRule | None = None
     judge: Callable[[Solution], Solution] = _same
+    readings: Sequence[Reading] = ()
+    outputs: Callable[[PyTree], Mapping[str, Output]] = _nothing
 
 
 def overruled(solution: Solution, ending: Ending, cause: str) -> Solution:

@@ -17,8 +17,9 @@ from ..core.errors import check_count
 from ..core.solution import Solution
 from ..core.status import Ending
 from ..data.files import Survey, read_survey
+from ..data.reading import Reading
 from ..networks.freenet import Training
-from .instance import Classes, Images, Instance, overruled
+from .instance import Classes, Images, Instance, Output, Sheet, overruled
 
 __all__ = ["few_labels", "land_cover", "painted_scene"]
 
@@ -63,6 +64,14 @@ def land_cover(data: str | None = None, labels: str | None = None, updates: int 
         cause = f"{found.accuracy:.0%} of the labels left out are right, which guessing can do too"
         return overruled(solution, Ending.POOR_FIT, cause)
 
+    def outputs(x: Array) -> dict[str, Output]:
+        classes = Sheet(["number", "class"], [np.arange(1, len(task.names) + 1), task.names])
+        return {
+            "map.csv": Output("the class of each pixel", Sheet(None, list(np.asarray(task.land_cover(x).labels).T))),
+            "classes.csv": Output("the names of the classes", classes),
+        }
+
+    content = f"an image of shape {survey.image.shape}, and labels" + (f" from {Path(labels).name}" if labels else "")
     source = "a synthetic scene" if data is None else Path(data).name
     return Instance(
         problem=task.scene,
@@ -73,6 +82,8 @@ def land_cover(data: str | None = None, labels: str | None = None, updates: int 
         view=view,
         solver=task.solver,
         judge=judge,
+        readings=() if data is None else (Reading(source, "arrays", content),),
+        outputs=outputs,
     )
 
 

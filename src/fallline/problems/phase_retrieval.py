@@ -18,15 +18,16 @@ from jaxtyping import Array
 
 from ..core.errors import check_choice, check_count, check_positive
 from ..data.files import read_magnitudes
+from ..data.reading import Reading
 from ..recovery.phase.phase_retrieval import METHODS
 from ..recovery.problem import Recovery
 from ..recovery.recover import default_stop
 from ..recovery.result import judged
 from ..recovery.starts import start
 from .digits import digits
-from .instance import Instance, real
+from .instance import Instance, Output, Sheet, real
 
-__all__ = ["phase_retrieval"]
+__all__ = ["phase_retrieval", "signal_output"]
 
 _MEASUREMENTS = 384  # of 64 pixels
 
@@ -80,4 +81,13 @@ def phase_retrieval(
         solver=row.solver(row.own_step(is_real)),
         stop=default_stop(problem),
         judge=lambda solution: judged(problem, solution, noise),
+        readings=() if data is None else (Reading(source, "NumPy", f"A of shape {matrix.shape} and its measurements"),),
+        outputs=lambda x: {"signal.csv": signal_output(x)},
     )
+
+
+def signal_output(x: Array) -> Output:
+    """A recovered signal as a table."""
+    values = np.ravel(x)
+    parts = {"real": values.real, "imaginary": values.imag} if np.iscomplexobj(values) else {"value": values}
+    return Output("the signal, up to its sign or phase", Sheet(list(parts), list(parts.values())))

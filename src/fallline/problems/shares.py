@@ -29,9 +29,10 @@ from ..core.status import Ending
 from ..core.stopping import StoppingRule
 from ..data.files import Mixtures, read_mixtures
 from ..data.packaged import PINES, indian_pines, indian_pines_survey
+from ..data.reading import Reading
 from ..recovery.result import judged
 from ..solvers.minimize import minimize
-from .instance import Images, Instance, overruled, real
+from .instance import Images, Instance, Output, Sheet, overruled, real
 
 __all__ = ["shares"]
 
@@ -168,6 +169,13 @@ def shares(data: str | None = None, noise: float = 0.1) -> Instance:
             solution = overruled(solution, Ending.UNCERTIFIED, f"the misfit² may be {gap:.1g} above its minimum")
         return judged(problem, solution, noise)
 
+    def outputs(x: Array) -> dict[str, Output]:
+        places = np.indices(signals.shape[:-1]).reshape(-1, len(rows))
+        axes = ["row", "column"] if len(places) == 2 else [f"index {axis}" for axis in range(len(places))]
+        sheet = Sheet([*axes, *names], [*places, *np.asarray(x).reshape(-1, count).T])
+        return {"shares.csv": Output("the shares of each signal, after its place (from 0)", sheet)}
+
+    content = f"signals of shape {signals.shape} and parts of shape {parts.shape}"
     source = "Indian Pines" if data is None else Path(data).name
     return Instance(
         problem=problem,
@@ -178,6 +186,8 @@ def shares(data: str | None = None, noise: float = 0.1) -> Instance:
         view=view if signals.ndim == 3 else None,
         solver=BlockByBlock(),
         judge=judge,
+        readings=() if data is None else (Reading(source, "NumPy", content),),
+        outputs=outputs,
     )
 
 

@@ -3,24 +3,32 @@
 from __future__ import annotations
 
 import io
+import re
+import warnings
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
+from ..data.reading import printable
 from ..problems.instance import Classes, Fan
 from ..solvers.race import Race
 
-__all__ = ["INK", "history", "images", "new_figure", "race", "to_svg"]
+__all__ = ["INK", "MOST_DRAWN", "history", "images", "literal", "new_figure", "race", "to_svg"]
 
 INK = ("#1f5fa8", "#c2571a", "#2f7d4f", "#7a4fa3")
 """Colors of lines, in order."""
+
+MOST_DRAWN = 1500
+"""More points are drawn as an image, whose size does not grow with their number."""
 
 _LINES = ("-", "--", "-.")  # when the colors are used up
 _OUTLYING = 0.02  # the share of the pixels that is outside of the scale at each end
 _POINTS = 300  # the number of points of a curve in a figure
 _ROUNDING = 1e-16  # values below this share of the largest one are not shown
 _LARGEST = 1e100  # larger values come from diverged runs, and would overflow in Matplotlib's axes
+_LACKING = r"Glyph \d+ .*missing from|Matplotlib currently does not support"
+_PIXELS = 1200  # the most that are kept along the shorter side of an image
 
 
 def new_figure(width: float, height: float) -> Any:
@@ -30,12 +38,31 @@ def new_figure(width: float, height: float) -> Any:
     return Figure(figsize=(width, height), layout="constrained")
 
 
+def literal(text: str) -> str:
+    """Text that Matplotlib shows as it is: it would read what stands between two dollar signs as mathematics."""
+    return printable(text).replace("$", r"\$")
+
+
 def to_svg(figure: Any) -> str:
-    """The figure as one `<svg>` element without ids that differ from run to run."""
+    """The figure as one `<svg>` element without ids that differ from run to run.
+
+    Letters are drawn as shapes. If Matplotlib's font lacks one, all text stays text, for the fonts of the browser.
+    """
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.filterwarnings("always", _LACKING)
+        text = _svg(figure, "path")
+        others = [warning for warning in caught if not re.match(_LACKING, str(warning.message))]
+        text = text if len(others) == len(caught) else _svg(figure, "none")
+    for warning in others:
+        warnings.warn(warning.message, stacklevel=2)
+    return text
+
+
+def _svg(figure: Any, letters: Any) -> str:
     import matplotlib
 
     out = io.StringIO()
-    with matplotlib.rc_context({"svg.hashsalt": "fallline"}):
+    with matplotlib.rc_context({"svg.hashsalt": "fallline", "svg.fonttype": letters}):
         figure.savefig(out, format="svg", metadata={"Date": None, "Creator": None})
     text = out.getvalue()
     return text[text.index("<svg") :]
@@ -57,14 +84,26 @@ def history(record: Mapping[str, Any], lower_bound: float | None) -> str:
         if _is_logarithmic(series[np.isfinite(series)]):
             axis.set_yscale("log")
             series = np.where(series > 0, series, np.nan)
-        axis.plot(steps, series, color=color, linewidth=1.4, marker="." if len(steps) < 3 else None)
-        axis.set_ylabel(label)
+        drawn = _extremes(series)
+        axis.plot(steps[drawn], series[drawn], color=color, linewidth=1.4, marker="." if len(steps) < 3 else None)
+        axis.set_ylabel(literal(label))
         axis.grid(color="#e3e3e3", linewidth=0.6)
         axis.spines[["top", "right"]].set_visible(False)
     axes[-1].set_xlabel("step")
     axes[-1].xaxis.set_major_locator(MaxNLocator("auto", integer=True, steps=[1, 2, 5, 10]))
     figure.align_ylabels(axes)
     return to_svg(figure)
+
+
+def _extremes(series: np.ndarray) -> np.ndarray:
+    """The places of the points that shape a long curve: its ends, and the lowest and highest of each short stretch."""
+    size = -(-len(series) // MOST_DRAWN)
+    if size <= 2:
+        return np.arange(len(series))
+    stretches = np.pad(series, (0, -len(series) % size), constant_values=np.nan).reshape(-1, size)
+    low, high = np.nan_to_num(stretches, nan=np.inf).argmin(1), np.nan_to_num(stretches, nan=-np.inf).argmax(1)
+    starts = size * np.arange(len(stretches))
+    return np.unique(np.concatenate([[0, len(series) - 1], starts + low, starts + high]))
 
 
 def _is_logarithmic(values: Any) -> bool:
@@ -98,7 +137,7 @@ def race(result: Race, lower_bound: float | None) -> str:
         at, reached = costs[known], reached[:, known]
         median, own = np.nanmedian(reached, axis=0), at <= row.cost
         style: dict[str, Any] = {"color": INK[i % len(INK)], "linewidth": 1.5}
-        axis.plot(at[own], median[own], linestyle=_LINES[i // len(INK) % len(_LINES)], label=row.name, **style)
+        axis.plot(at[own], median[own], linestyle=_LINES[i // len(INK) % len(_LINES)], label=literal(row.name), **style)
         if own.any() and not own.all():
             axis.plot(at[own][-1], median[own][-1], "o", markersize=4, color=style["color"])
             axis.plot(at[~own], median[~own], linestyle=":", **style)
@@ -137,17 +176,24 @@ def views(pictures: Mapping[str, Any]) -> str:
     """What a problem shows of a point, by title: fans or photographs."""
     if not isinstance(next(iter(pictures.values())), Fan):
         return photographs(pictures)
+    from matplotlib.dates import ConciseDateFormatter
+
     figure = new_figure(7.2, 3.2 * len(pictures))
     axes = figure.subplots(len(pictures), squeeze=False)[:, 0]
     for axis, (title, fan) in zip(axes, pictures.items(), strict=True):
-        now, last = len(fan.record), fan.record[-1]
-        shown, ahead = fan.record[-max(40, 5 * len(fan.medians)) :], now + np.arange(len(fan.medians) + 1)
-        axis.plot(np.arange(now - len(shown), now) + 1, shown, ".-", color="#444", linewidth=1, label="record")
+        now, last, steps = len(fan.record), fan.record[-1], len(fan.medians)
+        times = np.arange(1, now + steps + 1) if fan.times is None else fan.times
+        shown, ahead, many = slice(max(now - max(40, 5 * steps), 0), now), times[now - 1 :], 5 * steps > MOST_DRAWN
+        axis.plot(times[shown], fan.record[shown], ".-", color="#444", linewidth=1, label="record", rasterized=many)
         axis.plot(ahead, [last, *fan.medians], color=INK[0], label="median")
         for i, (name, (low, high)) in enumerate(fan.intervals.items()):
             style = {"facecolor": "none", "linestyle": "--"} if i else {"facecolor": INK[0], "alpha": 0.2}
-            axis.fill_between(ahead, [last, *low], [last, *high], edgecolor=INK[i], label=name, **style)
-        axis.set(title=title, xlabel="row")
+            axis.fill_between(
+                ahead, [last, *low], [last, *high], edgecolor=INK[i], label=name, rasterized=many, **style
+            )
+        axis.set(title=literal(title), xlabel=literal(fan.time))
+        if times.dtype.kind == "M":
+            axis.xaxis.set_major_formatter(ConciseDateFormatter(axis.xaxis.get_major_locator()))
         axis.legend(frameon=False, fontsize="small", loc="center left", bbox_to_anchor=(1, 0.5))
     return to_svg(figure)
 
@@ -161,13 +207,14 @@ def photographs(pictures: Mapping[str, Any]) -> str:
     rows = -(-len(pictures) // 2)
     first = next(iter(pictures.values()))
     height, width = np.shape(first.numbers if isinstance(first, Classes) else first)[:2]
-    figure = new_figure(8.0, rows * (4.0 * min(height / width, 1.5) + 0.4))
+    figure = new_figure(8.0, rows * (4.0 * float(np.clip(height / width, 0.2, 1.5)) + 0.4))
     axes = figure.subplots(rows, 2, squeeze=False).reshape(-1)
     for axis, (title, image) in zip(axes, pictures.items(), strict=False):
-        axis.set_title(title, fontsize=9)
+        axis.set_title(literal(title), fontsize=9)
         if isinstance(image, Classes):
             _show_classes(axis, image)
             continue
+        image = _thinned(image)
         if np.ndim(image) == 3:
             axis.imshow(image, interpolation="antialiased")
             continue
@@ -180,6 +227,13 @@ def photographs(pictures: Mapping[str, Any]) -> str:
     return to_svg(figure)
 
 
+def _thinned(image: Any) -> np.ndarray:
+    """Every so many pixels of a large image: Matplotlib would copy all of them several times."""
+    pixels = np.asarray(image)
+    step = -(-min(pixels.shape[:2]) // _PIXELS)
+    return pixels[::step, ::step]
+
+
 def _show_classes(axis: Any, image: Classes) -> None:
     """Draw each class in a color of its own, white where there is none, with a legend below."""
     from matplotlib import colormaps
@@ -188,8 +242,11 @@ def _show_classes(axis: Any, image: Classes) -> None:
 
     tab20 = colormaps["tab20"]  # the strong colors, which have even places, come first
     colors = [tab20((2 * i + i // 10) % 20) for i in range(len(image.names))]
-    axis.imshow(image.numbers, cmap=ListedColormap(["white", *colors]), vmin=0, vmax=len(colors), interpolation="none")
-    patches = [Patch(color=color, label=name) for color, name in zip(colors, image.names, strict=True)]
+    numbers, scale = _thinned(image.numbers), ListedColormap(["white", *colors])
+    axis.imshow(
+        numbers, cmap=scale, vmin=0, vmax=len(colors), interpolation="none" if numbers.size < 1e5 else "nearest"
+    )
+    patches = [Patch(color=color, label=literal(name)) for color, name in zip(colors, image.names, strict=True)]
     axis.legend(handles=patches, loc="upper center", bbox_to_anchor=(0.5, 0), ncols=3, fontsize=7, frameon=False)
 
 
@@ -197,7 +254,7 @@ def show_image(axis: Any, title: str, image: Any) -> None:
     """Draw an image without ticks, with zero in the middle of the color scale."""
     top = float(np.max(np.abs(image))) or 1.0
     axis.imshow(image, cmap="RdBu_r", vmin=-top, vmax=top, interpolation="nearest")
-    axis.set_title(title, fontsize=9)
+    axis.set_title(literal(title), fontsize=9)
     axis.set_xticks([])
     axis.set_yticks([])
     axis.spines[:].set_visible(False)

@@ -8,6 +8,7 @@
 | `direction.npz`, `escape.npz` | at a strict saddle: a direction that leaves it, and a lower point there |
 | `history.csv` | every record |
 | `*.svg` | the figures |
+| others | the answer in the user's terms, which `run.json` lists as `outputs` |
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from ..core.errors import InputError
 from ..core.records import environment, has_form, write_json
 from ..core.solution import Solution
 from . import figures
-from .page import Section, write_page
+from .page import Section, what_was_read, write_page
 from .points import save_point
 
 __all__ = ["check_folder", "read_run", "summary", "write_certificate", "write_run"]
@@ -168,7 +169,7 @@ def _write_folder_page(folder: Path) -> None:
         sections += _figure(folder, "The way out", "direction.svg", "The direction along which the value falls.")
         if not run:
             sections.append(Section("Measured at this point", table=_measured(certificate)))
-    sections += [_setting_of(about), _files(folder)]
+    sections += [*what_was_read(certificate or run), _setting_of(about), _files(folder, run.get("outputs"))]
     commands = [found["command"] for found in (run, certificate) if found]
     sections.append(Section("To repeat it", code="\n\n".join(commands)))
     versions = ", ".join(f"{name} {version}" for name, version in about["versions"].items())
@@ -229,8 +230,9 @@ def _setting_of(about: Mapping[str, Any]) -> Section:
     return Section("What was run", table=[(name, value) for name, value in rows if value])
 
 
-def _files(folder: Path) -> Section:
+def _files(folder: Path, outputs: Any) -> Section:
     known = {
+        **({name: str(what) for name, what in outputs.items()} if isinstance(outputs, dict) else {}),
         "start.npz": "where the run started",
         "point.npz": "where it ended",
         "history.csv": "every record",

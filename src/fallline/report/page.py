@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from importlib import resources
 from pathlib import Path
 from typing import Any
 
-__all__ = ["Section", "write_page"]
+from ..core.records import has_form
+
+__all__ = ["Section", "what_was_read", "write_page"]
 
 
 @dataclasses.dataclass
@@ -25,6 +27,13 @@ class Section:
     grid: Sequence[Sequence[str]] = ()
     figures: Sequence[tuple[str, str]] = ()
     code: str = ""
+
+
+def what_was_read(about: Mapping[str, Any]) -> list[Section]:
+    """The section on the files that a command read, if it read any."""
+    if not has_form(dict(about), {"read": [{"text": [str]}]}):
+        return []
+    return [Section("What was read", code="\n".join(line for one in about["read"] for line in one["text"]))]
 
 
 @functools.cache

@@ -17,6 +17,7 @@ from jaxtyping import PyTree
 
 from ..core import inputs, trees
 from ..core.errors import InputError
+from ..data.arrays import read_arrays
 
 __all__ = ["load_point", "names", "save_point"]
 
@@ -49,15 +50,9 @@ def load_point(path: Path, like: PyTree | None = None, *, argument: str = "point
 
     **Raises:** `InputError` where the file cannot be read, or does not fit `like`.
     """
-    try:
-        with path.open("rb") as file:
-            loaded = np.load(file, allow_pickle=False)
-            arrays = {"x": loaded} if isinstance(loaded, np.ndarray) else {k: loaded[k] for k in loaded.files}
-    except (OSError, ValueError, EOFError, zipfile.BadZipFile) as error:
-        reason = f" ({error.strerror})" if isinstance(error, OSError) and error.strerror else ""
-        raise InputError(argument, path, f"a .npz or .npy file of arrays{reason}") from None
+    arrays = read_arrays(path, argument, "a .npz or .npy file of arrays", "x")
     for name, array in arrays.items():
-        if not isinstance(array, np.ndarray) or array.dtype.kind not in "fciu":
+        if array.dtype.kind not in "fciu":
             raise InputError(argument, f"{path} with {name} of {trees.describe(array)}", "arrays of numbers")
     if like is None:
         return _nested(arrays)

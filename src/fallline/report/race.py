@@ -12,7 +12,8 @@ import numpy as np
 from ..core.records import environment, write_json
 from ..solvers.race import Race, Row
 from . import figures
-from .page import Section, write_page
+from .outputs import as_text
+from .page import Section, what_was_read, write_page
 
 __all__ = ["row_of", "write_race"]
 
@@ -38,6 +39,7 @@ def write_race(folder: Path, result: Race, about: Mapping[str, Any]) -> None:
         sections=[
             Section("Value against cost", figures=[(picture, _caption(result, seeds))]),
             Section("Where they ended", grid=[result.columns, *(row.in_words() for row in result.table())]),
+            *what_was_read(about),
             _setting_of(result, about),
             Section("Files", table=_FILES),
             Section("To repeat it", code=about["command"]),
@@ -58,10 +60,11 @@ def _write_curves(path: Path, result: Race) -> None:
         table = csv.writer(file)
         table.writerow(["solver", "key", "step", *(f"calls.{oracle}" for oracle in result.oracles), "cost", "value"])
         for name, curves in result.curves.items():
+            label = as_text(name)
             for key, curve in zip(result.keys, curves, strict=False):
                 calls = [curve.calls.get(oracle, np.zeros_like(curve.step)) for oracle in result.oracles]
                 columns = [curve.step, *calls, curve.cost, curve.value]
-                table.writerows([name, key, *record] for record in zip(*(c.tolist() for c in columns), strict=True))
+                table.writerows([label, key, *record] for record in zip(*(c.tolist() for c in columns), strict=True))
 
 
 def _lead(result: Race, seeds: str) -> str:

@@ -1,0 +1,116 @@
+"""The options that override each guess of the table reader."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from typing import Any, Literal
+
+from ..core.errors import InputError, check_choice
+
+__all__ = ["DELIMITERS", "TableOptions"]
+
+DELIMITERS = {"tab": "\t", "semicolon": ";", "bar": "|", "comma": ",", "space": " ", "none": "\x1f"}
+"""Delimiters by name. A space stands for any run of spaces and tabs, and `none` for a single column."""
+
+_CHOICES = {"decimal": ("point", "comma"), "dates": ("dmy", "mdy", "ymd"), "bad_rows": ("error", "skip")}
+
+
+@dataclasses.dataclass(frozen=True)
+class TableOptions:
+    """How to read a table. What is not given is found from the file.
+
+    Parameters
+    ----------
+    delimiter
+        What separates the cells: comma, semicolon, tab, bar, space, another character, or none for a single column.
+    decimal
+        The decimal separator, point or comma. The other one may then separate thousands.
+    encoding
+        The text encoding, such as utf-8, utf-16 or cp1251.
+    header
+        The number of the line with the column names, or 0 if there is none.
+    skip
+        The number of lines above the first row of data, the header included.
+    footer
+        The number of rows to leave out at the end. 0 also keeps rows such as Total.
+    comment
+        What comment lines begin with, or none. By default #, % and //.
+    missing
+        More marks of missing values, separated by commas, such as -999,BDL.
+    columns
+        Names for the columns, separated by commas, in place of those in the file.
+    index
+        Whether the first column labels the rows, rather than holding data.
+    dates
+        The order of day, month and year in dates such as 01/02/03.
+    sheet
+        The name or number of a workbook's sheet. By default the one with the most numbers.
+    bad_rows
+        What to do with a row that has too many or too few cells, or text in place of a number.
+    """
+
+    delimiter: str | None = None
+    decimal: str | None = None
+    encoding: str | None = None
+    header: int | None = None
+    skip: int | None = None
+    footer: int | None = None
+    comment: str | None = None
+    missing: str | None = None
+    columns: str | None = None
+    index: bool | None = None
+    dates: Literal["dmy", "mdy", "ymd"] | None = None
+    sheet: str | None = None
+    bad_rows: Literal["error", "skip"] | None = None
+
+    def __post_init__(self) -> None:
+        for name, value in self.given().items():
+            flag = f"--{name.replace('_', '-')}"
+            if name in ("header", "skip", "footer"):
+                if type(value) is not int or value < 0:
+                    raise InputError(flag, repr(value), "a whole number of at least 0")
+            elif not isinstance(value, bool if name == "index" else str):
+                raise InputError(flag, repr(value), "true or false" if name == "index" else "text")
+            elif name in _CHOICES and (name, value) not in (("decimal", "."), ("decimal", ",")):
+                check_choice(flag, str(value), _CHOICES[name])
+        mark = self.delimiter_mark
+        if mark is not None and (len(mark) != 1 or not mark.isascii() or mark.isalnum() or mark in '"\r\n\0'):
+            raise InputError("--delimiter", repr(self.delimiter), f"one of {', '.join(DELIMITERS)}, or a single sign")
+        if self.header is not None and self.skip is not None and self.header > self.skip:
+            raise InputError("--skip", self.skip, f"at least {self.header}, the line of --header")
+
+    @staticmethod
+    def of(given: TableOptions | Mapping[str, Any] | None) -> TableOptions:
+        """The options from a mapping of their names."""
+        if given is None or isinstance(given, TableOptions):
+            return given or TableOptions()
+        if not isinstance(given, Mapping):
+            raise InputError("read", repr(given), "a mapping of options, such as {'decimal': 'comma'}")
+        for name in given:
+            check_choice("read", name, [field.name for field in dataclasses.fields(TableOptions)])
+        return TableOptions(**given)
+
+    def given(self) -> dict[str, Any]:
+        """The options that are set."""
+        return {name: value for name, value in dataclasses.asdict(self).items() if value is not None}
+
+    @property
+    def delimiter_mark(self) -> str | None:
+        """The delimiter as a character."""
+        return None if self.delimiter is None else {**DELIMITERS, "\\t": "\t"}.get(self.delimiter, self.delimiter)
+
+    @property
+    def decimal_mark(self) -> str | None:
+        """The decimal separator as a character."""
+        return None if self.decimal is None else {"point": ".", "comma": ","}.get(self.decimal, self.decimal)
+
+    @property
+    def comment_marks(self) -> tuple[str, ...]:
+        """What comment lines begin with."""
+        return ("#", "%", "//") if self.comment is None else () if self.comment in ("none", "") else (self.comment,)
+
+    @property
+    def missing_marks(self) -> tuple[str, ...]:
+        """The user's marks of missing values, in lower case."""
+        return tuple(mark.strip().lower() for mark in (self.missing or "").split(",") if mark.strip())
