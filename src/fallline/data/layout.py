@@ -245,7 +245,7 @@ class _Sample:
         return all(any(self.rows[k].cells[place] == cells[place] for k in self.typical) for place in places)
 
     def is_numbered(self, i: int) -> str | None:
-        """Why a row of numbers is a header: pandas' 0, 1, 2, …, or a scale such as years beside the name of the labels."""
+        """Why a row of numbers is a header: pandas' 0, 1, 2, …, or a scale such as years beside a name."""
         cells, later = self.rows[i].cells, [self.rows[k].cells for k in self.typical if k > i][:50]
         if len(cells) != self.width or not later or len(cells) < 2:
             return None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -74,9 +75,9 @@ def _table(path: Path, read: Mapping[str, Any] | None) -> Labeled:
     table = read_table(path, read, _ARGUMENT)
     table.rename([f"{name}#{place}" if name in table.twice else name for place, name in enumerate(table.names, 1)])
     names = table.names
-    texts = [
-        name for name in names if name == table.index or (table.options.index is not False and table.is_labels(name))
-    ]
+    labeled = [name == table.index or (table.options.index is not False and table.is_labels(name)) for name in names]
+    # Without a header only the first columns can be labels: elsewhere text is a faulty entry.
+    texts = list(itertools.compress(names, labeled if table.header else itertools.takewhile(bool, labeled)))
     texts = texts if len(texts) < len(names) else texts[:-1]
     numbers = [name for name in names if name not in texts]
     columns, rows, reading = table.select(numbers, gaps=True)

@@ -180,7 +180,7 @@ class Table:
     def is_labels(self, name: str) -> bool:
         """Whether a column has dates, or text with hardly a number: more would be a column with faulty cells."""
         found = self.kind(name)
-        return found == "dates" or (found == "text" and np.mean(~np.isnan(self.numbers(name))) < 0.25)
+        return found == "dates" or (found == "text" and float(np.mean(~np.isnan(self.numbers(name)))) < 0.25)
 
     def numbers(self, name: str) -> np.ndarray:
         """The numbers of a column, with NaN where a cell has none. `select` tells missing cells from faulty ones."""

@@ -89,5 +89,5 @@ def phase_retrieval(
 def signal_output(x: Array) -> Output:
     """A recovered signal as a table."""
     values = np.ravel(x)
-    parts = {"real": values.real, "imaginary": values.imag} if np.iscomplexobj(values) else {"value": values}
+    parts = {"real": np.real(values), "imaginary": np.imag(values)} if np.iscomplexobj(values) else {"value": values}
     return Output("the signal, up to its sign or phase", Sheet(list(parts), list(parts.values())))
