@@ -11,7 +11,9 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from fallline.cli.fit_data import read_columns, read_equation
 from fallline.data.files import read_colors, read_image
+from fallline.data.table import read_table
 
 CASES = Path(__file__).parents[1] / "data" / "cases"
 
@@ -61,6 +63,23 @@ def test_dates_in_a_stated_unit_from_a_stated_origin(run):
     assert "date is in days since 2024-03-01" in said
     other = run("fit", CASES / "dates.csv", "y = a*date+b", "--time-unit=weeks", "--time-origin=2024-02-29", "--json")
     assert values(other) == pytest.approx({"a": 2100, "b": 100})
+
+
+@pytest.mark.parametrize(
+    ("name", "formula", "shifted", "parameter", "expected"),
+    [
+        ("years.csv", "a*exp(b*{})", "(year - 2000)", "b", (0.1975, 0.0012)),
+        ("unix_time.csv", "a*{0}^2+b*{0}+c", "(t - 1700000000)", "a", (9.972e-6, 0.025e-6)),
+    ],
+)
+def test_the_advice_for_a_far_origin(name, formula, shifted, parameter, expected, run):
+    data = read_table(CASES / name)
+    sides = read_equation(formula.format(data.names[0]), data, None, ())
+    assert f"with {shifted} the parameters" in str(read_columns(data, *sides, None, None, None).reading)
+    result = run("fit", CASES / name, formula.format(shifted), "--json")
+    found = result.json["parameters"][parameter]
+    assert found["value"] == pytest.approx(expected[0], rel=3e-4) and not result.json["read"][0]["notes"]
+    assert found["standard error"] == pytest.approx(expected[1], rel=0.05)
 
 
 def test_a_comment_of_two_words_leaves_the_names_x_and_y(run, folder):

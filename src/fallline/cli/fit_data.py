@@ -12,9 +12,11 @@ from ..data.dates import UNITS, Dates, in_words
 from ..data.reading import Reading
 from ..data.table import Table
 from ..fitting.equation import parse_equation
-from ..fitting.formula import ARGUMENT, Formula
+from ..fitting.formula import ARGUMENT, Formula, Tree
 
 __all__ = ["Columns", "read_columns", "read_equation"]
+
+_FAR = 30  # times its range
 
 
 class Columns(NamedTuple):
@@ -90,6 +92,10 @@ def read_columns(
             reading = reading.noting(f"{name} is in {since} (--time-unit, --time-origin)")
     elif unit or origin:
         raise InputError("--time-unit" if unit else "--time-origin", unit or origin, "a formula with a column of dates")
+    for name in (name for name in model.names if name in values and not _is_shifted(model.tree, name)):
+        if 0 < _FAR * np.ptp(values[name]) < values[name].min():
+            shifted = f"({name} - {values[name].min():.12g})"
+            reading = reading.noting(f"{name} is far from 0: with {shifted} the parameters are better determined")
     with np.errstate(all="ignore"):
         targets = np.asarray(left(values, np))
     if not np.isfinite(targets).all():
@@ -100,6 +106,13 @@ def read_columns(
         got = f"{values[sigma][row]:g} in column {sigma}, line {lines[row]}"
         raise InputError("--sigma", got, "standard errors above 0")
     return Columns({name: values[name] for name in names}, targets, lines, labels, dates, reading)
+
+
+def _is_shifted(tree: Tree, name: str) -> bool:
+    """Whether something is subtracted from the column, or added to it."""
+    if not isinstance(tree, tuple):
+        return False
+    return (tree[0] in ("+", "-") and name in tree[1:]) or any(_is_shifted(part, name) for part in tree[1:])
 
 
 def _origin(text: str, clock: bool) -> np.datetime64:
