@@ -15,7 +15,7 @@ import optax
 from sklearn.datasets import load_digits
 
 from benchmarks.timing import report
-from fallline.diagnosis import measurements as measuring
+from fallline.diagnosis.curvature import preconditioned
 from fallline.diagnosis.training import Training
 
 STEPS, LOOKS, EVERY = 5000, 10, 20
@@ -46,7 +46,7 @@ def observed(update: optax.GradientTransformation, batch) -> float:
         x, state = steps(x, state, EVERY)
         training = Training(loss, eqx.combine(x, rest), [batch], update, state, 0)
         response = training.response()
-        sharpness = measuring.preconditioned(training, response.rates, [0], [0, 0], lambda: None)
+        sharpness = preconditioned(training, jnp.sqrt(response.rates), [0], [0, 0])
         found.append(sharpness.value * float(response.alternating) / 2)
     return float(np.median(found))
 

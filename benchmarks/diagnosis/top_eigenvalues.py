@@ -24,7 +24,6 @@ from sklearn.datasets import load_digits
 
 from benchmarks.timing import report
 from fallline.diagnosis.extreme_eigenvalues import extreme_eigenvalues
-from fallline.diagnosis.measurements import averaged
 from fallline.diagnosis.training import Training
 
 SIZES = {1: (784, 1000, 200, 10), 10: (784, 4000, 1700, 10)}
@@ -65,8 +64,9 @@ def ours(model, batch):
         held = max(held, sum(a.size == training.size for a in jax.live_arrays()))
 
     def run(tick, most=200, tolerance=TOLERANCE):
-        product = averaged(training, [0], tick)
-        return extreme_eigenvalues(product, start, largest=COUNT, tolerance=tolerance, most=most)
+        training.tick = tick
+        with training.hessian([0]) as product:
+            return extreme_eigenvalues(product, start, largest=COUNT, tolerance=tolerance, most=most)
 
     began = time.perf_counter()
     run(lambda: None)

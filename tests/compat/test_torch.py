@@ -64,9 +64,42 @@ def test_batch_normalization_keeps_its_statistics_and_frozen_parameters_stay_out
 
 
 def test_products_come_from_differences_where_torch_has_no_second_derivative():
-    module = torch.nn.LSTM(5, 1)
-    problem, x0 = ft.problem(module, lambda module: (module(DATA)[0] ** 2).mean())
-    assert problem.functions.hvp is None and fl.certify(problem, x0).product_error > 0
+    torch.manual_seed(0)
+    module, tokens = torch.nn.EmbeddingBag(4, 2), torch.tensor([[0, 1], [2, 3]])
+    assert fl.certify(lambda module: (module(tokens) ** 2).mean(), module).product_error > 0
+
+
+def test_certify_and_escape_take_the_module(autoencoder):
+    certificate = fl.certify(reconstruction, autoencoder)
+    assert certificate.verdict is Verdict.STRICT_SADDLE and certificate.x is autoencoder
+    lower = reconstruction(fl.escape(certificate)).item()
+    assert lower == pytest.approx(reconstruction(autoencoder).item() - certificate.decrease, rel=1e-5)
+
+
+def test_the_first_test_of_a_large_module_does_not_hide_its_minimum():
+    module = torch.nn.Linear(60, 50, bias=False).double()
+
+    def bowl(module, floor):
+        return ((module.weight - 2) ** 2).mean() + floor
+
+    found = fl.certify(bowl, module, args=(1.0,))
+    assert found.verdict is Verdict.NOT_STATIONARY and found.calls.hvp == 0
+    torch.nn.init.constant_(module.weight, 2 + 1e-9)
+    assert all(fl.certify(bowl, module, args=(floor,), key=0).is_minimum for floor in (0.0, 1.0))
+    assert "module.float()" in fl.certify(bowl, module.bfloat16(), args=(1.0,)).reason
+
+
+def test_the_names_of_release_0_2_still_work(autoencoder):
+    from fallline.compat import torch_training
+    from fallline.diagnosis.diagnose import examine
+
+    with pytest.warns(DeprecationWarning, match="is deprecated"):
+        call = torch_training.functional_loss(torch, autoencoder, reconstruction)
+        value = torch_training.as_array(torch, call(dict(autoencoder.named_parameters())))
+        training = torch_training.TorchTraining(
+            torch, lambda module, x: ((module(x) - x) ** 2).mean(), autoencoder, DATA.numpy().reshape(5, 10, 5), None
+        )
+    assert examine(training, 0, 1, None, False).loss.value == pytest.approx(value, rel=1e-5)
 
 
 def test_what_cannot_be_used_is_refused(autoencoder):
@@ -111,6 +144,7 @@ def test_a_training_is_diagnosed_as_the_same_one_in_jax():
 
 
 def test_adam_and_dropout_are_diagnosed():
+    torch.manual_seed(0)
     module = torch.nn.Sequential(torch.nn.Linear(5, 8), torch.nn.Dropout(0.2), torch.nn.ReLU(), torch.nn.Linear(8, 5))
     optimizer = torch.optim.AdamW(module.parameters(), lr=1e-3)
     for _ in range(50):
@@ -122,7 +156,7 @@ def test_adam_and_dropout_are_diagnosed():
     )
     assert found.complete and 0 < found.edge.value < 1
     with pytest.raises(fl.InputError, match="optimizer: got one of other parameters"):
-        ft.diagnose(lambda module, x: module(x).mean(), module[0], DATA.reshape(10, 5, 5), optimizer)
+        ft.diagnose(lambda module, x: module(x).mean(), torch.nn.Linear(5, 1), DATA.reshape(10, 5, 5), optimizer)
 
 
 def test_a_recurrent_module_with_a_frozen_part_is_diagnosed(monkeypatch):

@@ -217,3 +217,10 @@ def test_newton_s_pair_is_asked_for(x32, missing):
     del pair[missing]
     with pytest.raises(fl.InputError, match=f"^{missing}: got None"):
         update.update(jnp.ones(2), update.init(jnp.ones(2)), **pair)
+
+
+@pytest.mark.parametrize("shape", [(30522, 384), (768, 50257), (2048, 2048, 3, 3)])
+def test_the_default_keeps_no_square_matrix_of_a_long_side(shape):
+    weights = jax.ShapeDtypeStruct(shape, np.float32)
+    state = jax.eval_shape(fl.descent.psgd_lie_groups(0.1).init, weights)
+    assert sum(leaf.size for leaf in jax.tree.leaves(state)) <= weights.size

@@ -60,13 +60,22 @@ def wells(x, batch):
 def test_signal_and_noise_are_those_of_all_pairs_of_batches(x64):
     data = list(np.random.default_rng(1).normal(size=(12, 8, 3)))
     training = Training(wells, np.ones(3), data, None, None, 0)
-    found = measuring.gradients(training, lambda: None)
+    found = measuring.gradients(training)
     slopes = np.array([[1, 4, 25] * (1 - batch.mean(axis=0)) for batch in data])
     products = slopes @ slopes.T
     pairs = (products.sum() - np.trace(products)) / (12 * 11)
     assert found.signal.value == pytest.approx(pairs)
     assert found.noise.value == pytest.approx(np.trace(np.cov(slopes.T)))
     np.testing.assert_allclose(found.mean, slopes.mean(axis=0))
+
+
+def test_the_errors_of_signal_and_noise_hold_where_gradients_are_sketched(x64):
+    data = list(0.05 + np.random.default_rng(1).normal(size=(12, 1, 30_000)))
+    found = measuring.gradients(Training(lambda x, batch: x @ batch[0], np.ones(30_000), data, None, None, 0))
+    products = np.concatenate(data) @ np.concatenate(data).T
+    shared = (products.sum(axis=1) - np.diagonal(products)) / 11
+    assert found.signal.value == pytest.approx(shared.mean())
+    assert 0.7 < found.signal.error / (2 * shared.std(ddof=1) / 12**0.5) < 3
 
 
 def test_each_layer_has_the_ends_of_its_block_and_the_edge_has_the_error_of_its_batches(x64):
@@ -78,7 +87,8 @@ def test_each_layer_has_the_ends_of_its_block_and_the_edge_has_the_error_of_its_
         flat = jnp.concatenate(x, axis=1)[0]
         return batch.mean() * flat @ matrix @ flat / 2
 
-    found = fl.diagnose(quadratic, [np.ones((1, 2))] * 2, list(means[:, None]), optax.sgd(0.01), steps=0)
+    start, data = [np.ones((1, 2))] * 2, list(means[:, None])
+    found = fl.diagnose(quadratic, start, data, optax.sgd(0.01), steps=0, layer_curvature=True)
     ends = [(layer.smallest.value, layer.largest.value) for layer in found.layers]
     np.testing.assert_allclose(ends, means[12:].mean() * np.array([[-2, 1], [3, 5]]))
     expected = 0.01 * np.linalg.eigvalsh(matrix)[-1] * np.array([means[:4].mean(), means[12:].std(ddof=1) / 2])
@@ -153,7 +163,7 @@ def test_what_the_loss_does_not_use_is_not_dead_and_a_new_network_is_no_saddle()
 
     data = [(x.astype(np.float32), np.eye(1500, dtype=np.float32)[y]) for x, y in zip(X, classes, strict=True)]
     found = fl.diagnose(network, model, data)
-    assert found.verdict == "nothing wrong" and {layer.name: layer.dead for layer in found.layers}["unused"] == 0
+    assert found.verdict == "inconclusive" and {layer.name: layer.dead for layer in found.layers}["unused"] == 0
 
 
 @pytest.mark.slow
@@ -223,6 +233,53 @@ def test_one_input_in_other_units_is_named():
 
 
 @pytest.mark.slow
+def test_large_inputs_are_blamed_only_where_standardizing_them_helps():
+    def dividing(model, batch):
+        return loss(model, (batch[0] / 1000, batch[1]))
+
+    data = batches(1000 * DIGITS)
+    model, state = trained(network(), data)
+    assert fl.diagnose(loss, model, data, ADAM, state).verdict == "badly scaled inputs"
+    model, state = trained(network(), batches())
+    assert fl.diagnose(dividing, model, data, ADAM, state).verdict == "nothing wrong"
+
+
+@pytest.mark.slow
+def test_labels_of_other_rows_are_named():
+    random = np.random.default_rng(0)
+    data = [(DIGITS[random.integers(0, 1797, 64)], random.integers(0, 10, 64)) for _ in range(220)]
+    model, state = trained(network(), data[:200], epochs=1)
+    found = fl.diagnose(loss, model, data[200:], ADAM, state)
+    assert found.verdict == "labels unrelated to inputs" and abs(found.dependence.value) < 0.02
+
+
+@pytest.mark.slow
+def test_large_first_weights_are_named():
+    model, state = trained(jax.tree.map(lambda a: 30 * a if eqx.is_array(a) else a, network()), batches())
+    assert fl.diagnose(loss, model, batches(), ADAM, state).verdict == "bad initialization"
+
+
+@pytest.mark.slow
+def test_layers_without_a_gradient_and_without_an_update_are_named():
+    def stopped(model, batch):
+        return loss(eqx.tree_at(lambda m: m.layers[0], model, replace_fn=jax.lax.stop_gradient), batch)
+
+    found = fl.diagnose(stopped, network(), batches(), steps=0)
+    assert found.verdict == "no gradient" and [a.name for a in found.layers if a.blocked][0] == "layers.0.weight"
+    last_only = optax.stateless(lambda slopes, _: jax.tree.map(lambda a: -0.1 * a * (len(a) == 10), slopes))
+    found = fl.diagnose(loss, network(), batches(), last_only)
+    assert found.verdict == "no update" and [a.idle for a in found.layers] == [True] * 4 + [False] * 2
+
+
+@pytest.mark.slow
+def test_batches_may_have_other_lengths_text_and_numbers(x64):
+    rows = np.random.default_rng(1).normal(size=(6, 8, 3))
+    data = [{"rows": a[: 8 - i % 2], "epoch": 3, "name": "wells"} for i, a in enumerate(rows)]
+    found = fl.diagnose(lambda x, batch: wells(x, batch["rows"]), np.ones(3), data)
+    assert found.loss.value == pytest.approx(np.mean([wells(np.ones(3), batch["rows"]) for batch in data]))
+
+
+@pytest.mark.slow
 def test_a_rate_far_too_low_is_named():
     slow = optax.sgd(1e-5)
     found = fl.diagnose(loss, network(), batches(), slow)
@@ -272,7 +329,7 @@ def _with(data, i, x):
             r"batches\[3\]\[0\]: got .* 4096 NaN",
         ),
         ({"batches": _with(batches(), 3, DIGITS[:64, :63])}, r"batches\[3\]: got float32\[64,63\]"),
-        ({"batches": batches()[:2]}, "batches: got 2 of equal shape; expected at least 3"),
+        ({"batches": batches()[:2]}, "batches: got only 2; expected at least 3"),
         ({"batches": []}, "batches: got no batch"),
         ({"batches": DIGITS[0, 0]}, "batches: got"),
         ({"loss": lambda model, batch: jax.vmap(model)(batch[0])[:, 0]}, r"loss: got float32\[64\] from <lambda>"),
@@ -281,7 +338,7 @@ def _with(data, i, x):
         ({"optimizer": None}, "optimizer: got None; expected the optimizer of the state"),
         ({"optimizer": "adam"}, "optimizer: got 'adam'; expected an Optax transformation"),
         ({"optimizer": optax.lbfgs(), "optimizer_state": None}, "optimizer: got one that fails with .*line search"),
-        ({"batches": [{"x": DIGITS[:9], "epoch": 3}] * 3}, r"batches\[0\]\['epoch'\]: got int64\[\]"),
+        ({"max_grad_norm": 0}, "max_grad_norm: got 0"),
         ({"steps": -1}, "steps: got -1"),
     ],
 )

@@ -69,6 +69,14 @@ def test_it_keeps_its_share_with_a_live_page(tmp_path, monkeypatch):
     assert len(monitor.rows) > 3 and 0.03 < monitor.overhead <= 0.05
 
 
+@pytest.mark.slow
+def test_it_measures_where_shapes_change_from_step_to_step():
+    monitor, x = fl.Monitor(lambda x, batch: loss(x, batch.mean(axis=1)), share=0.5), np.ones(3, np.float32)
+    for length in (5, 6):
+        monitor(x, None, np.ones((8, length, 3), np.float32))
+    assert monitor.rows[0]["curvature"] == pytest.approx(25, rel=1e-3)
+
+
 def test_it_is_a_callback_of_minimize(x64):
     """Minibatches of a quadratic all have the same curvature."""
     rows = batches(50).reshape(-1, 3)  # so many that no two minibatches are the same

@@ -5,13 +5,27 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from fallline.core.models import Layer
 from fallline.diagnosis.diagnose import Diagnosis, LayerReport, Trial
-from fallline.diagnosis.measurements import Estimate, renewed
-from fallline.diagnosis.rules import AS_IT_IS, FASTER, LARGER, SLOWER, findings
-from fallline.diagnosis.training import Layer
+from fallline.diagnosis.evidence import (
+    AS_IT_IS,
+    FASTER,
+    LARGER,
+    NO_DECAY,
+    ONE_BATCH,
+    RESCALED,
+    SLOWER,
+    STANDARDIZED,
+    UPDATED,
+)
+from fallline.diagnosis.layers import renewed
+from fallline.diagnosis.measurements import Estimate
+from fallline.diagnosis.rules import findings
+from fallline.diagnosis.step_rules import heavy_decay
 
 HIGH, LOW, BATCH = "learning rate too high", "learning rate too low", "batch too small"
-DEAD, DECAY = "dead layer", "too much weight decay"
+DEAD, DECAY, START = "dead layer", "too much weight decay", "bad initialization"
+LABELS, NOTHING = "labels unrelated to inputs", "not learning"
 LAYERS = Layer("conv.weight", slice(0, 80), (10, 2, 2, 2), 0), Layer("conv.bias", slice(80, 90), (10, 1, 1), 0)
 INPUTS = np.random.default_rng(0).normal(size=(8, 3))
 
@@ -20,41 +34,53 @@ LEVEL, MILD, STUCK = (0.4, 0.4, 0.4, 0.4, 0.9), (0.4, 0.42, 0.36, 0.37, 0.9), (1
 JUMPY, CREEPING, FRESH = (0.4, 0.4, 0.3, 0.3, 0.9), (0.8, 0.79, 0.8, 0.79, 0.7), (1, 0.5, 0.9, 0.4)
 
 
-def training(grown=1.0, bias=0.0, data=INPUTS):
-    x = np.float32([grown / 2] * 80 + [bias] * 10)  # He's weights for 8 inputs have the size 1/2
-    return SimpleNamespace(x=x, size=90, layers=LAYERS, batches=[data], moved=np.add)
+def training(data=INPUTS):
+    model = SimpleNamespace(flat=np.asarray, point=np.asarray)
+    x = np.float32([0.5] * 80 + [-20] * 10)
+    return SimpleNamespace(x=x, size=90, layers=LAYERS, batches=[data], model=model, optimizer=None)
 
 
-def judged(losses=LEVEL, revived=(), dead=0, noise=2, batch=64, penalty=0, edge=None, unit=1, shift=0, **others):
+def diagnosis(losses=LEVEL, revived=(), dead=0, noise=2, batch=64, penalty=0, edge=None, unit=1, shift=0, **others):
+    """Shuffled labels have the loss `chance`. `remedies` are the losses of further trials."""
+    remedies, chance = others.pop("remedies", {}), others.pop("chance", 1)
+
     def measured(value):
         return Estimate(unit * value, unit * 0.001)
 
-    def trials(losses):
-        named = zip(("now", AS_IT_IS, SLOWER, LARGER, FASTER), losses, strict=False)
-        return {name: Trial(50, measured(a + shift), measured(losses[1] - a if a < np.inf else 0)) for name, a in named}
+    def trials(losses, more):
+        named = dict(zip(("now", AS_IT_IS, SLOWER, LARGER, FASTER), losses, strict=False)) | more
+        return {
+            name: Trial(50, measured(a + shift), measured(losses[1] - a if a < np.inf else 0), measured(chance - a))
+            for name, a in named.items()
+        }
 
-    found = Diagnosis(
+    now, facts = (losses or LEVEL)[0], {"size": 1.4, "moved": 0.01, **others}
+    return Diagnosis(
         **dict.fromkeys(("findings", "largest", "smallest", "trace", "eigenvalues", "descent", "kinks", "seconds")),
-        loss=measured((losses or LEVEL)[0] + shift),
+        loss=measured(now + shift),
         uninformed=unit * (1 + shift),
+        dependence=measured(chance - now),
         signal=Estimate(unit**2, 0),
         noise=Estimate(unit**2 * noise, 0),
         preconditioned=None,
         edge=edge and Estimate(edge, 0),
         penalty=unit * penalty,
-        trials=trials(losses),
-        revived=trials(revived),
-        layers=tuple(LayerReport(layer.name, layer.shape, None, dead < 10, 10, dead, 0) for layer in LAYERS),
+        trials=trials(losses, remedies),
+        revived=trials(revived, {}),
+        layers=tuple(LayerReport(layer.name, layer.shape, None, dead < 10, 10, dead, 0, **facts) for layer in LAYERS),
         batch_size=batch,
         steps=50,
         complete=True,
     )
-    return findings(found, training(**others))
 
 
+def judged(data=INPUTS, **given):
+    return findings(diagnosis(**given), training(data))
+
+
+LARGE_INPUTS = (100 * INPUTS, INPUTS[:, 0])
 CASES = {
     "sound": ({}, []),
-    "decay beside a loss next to 0": ({"losses": (0.004,) * 4 + (0.9,), "penalty": 0.05}, []),
     "smaller steps gain": ({"losses": JUMPY}, [HIGH]),
     "much noise": ({"losses": JUMPY, "noise": 30}, [BATCH]),
     "some noise, usual batch": ({"losses": JUMPY, "noise": 8}, [HIGH]),
@@ -64,25 +90,35 @@ CASES = {
     "a mild gain": ({"losses": MILD}, []),
     "a few dead units": ({"dead": 2}, []),
     "a mild gain and a few dead units": ({"losses": MILD, "dead": 2}, [HIGH]),
-    "many dead units": ({"dead": 5}, [HIGH]),
+    "many dead units, and nothing helps": ({"dead": 5, "revived": FRESH}, []),
+    "many dead units, and new ones live with smaller steps": ({"dead": 5, "revived": (1, 0.5, 0.3)}, [HIGH]),
     "born dead, no trials": ({"losses": (), "dead": 5}, []),
     "born dead and slow": ({"losses": CREEPING, "dead": 5}, [LOW]),
-    "killed and slow": ({"losses": CREEPING, "dead": 5, "grown": 9}, [HIGH]),
     "a larger rate only rises less": ({"losses": (0.4, 0.42, 0.41, 0.42, 0.41)}, []),
     "unstable, no trials": ({"losses": (), "edge": 14}, [HIGH]),
     "at the edge, no trials": ({"losses": (), "edge": 1.1}, []),
-    "dead by its bias": ({"losses": STUCK, "revived": FRESH, "dead": 10, "bias": -20}, [DEAD]),
-    "dead with grown weights": ({"losses": STUCK, "revived": FRESH, "dead": 10, "grown": 9}, [HIGH, DEAD]),
+    "dead by its bias": ({"losses": STUCK, "revived": FRESH, "dead": 10}, [DEAD]),
+    "dead with grown weights": ({"losses": STUCK, "revived": FRESH, "dead": 10, "size": 12}, [HIGH, DEAD]),
     "killed again": ({"losses": STUCK, "revived": (1, 1, 0.5, 1), "dead": 10}, [HIGH, DEAD]),
-    "one unit beats new ones": ({"revived": FRESH, "dead": 9}, [HIGH]),
-    "light decay": ({"penalty": 0.03}, []),
-    "costly decay": ({"penalty": 0.06}, [DECAY]),
-    "the same decay while slow": ({"losses": CREEPING, "penalty": 0.06}, [LOW]),
-    "costly decay, negative loss": ({"penalty": 0.06, "shift": -2}, [DECAY]),
+    "one unit beats new ones": ({"revived": FRESH, "dead": 9}, []),
+    "decay whose removal helps": ({"penalty": 0.06, "remedies": {NO_DECAY: 0.37}}, [DECAY]),
+    "decay whose removal does not": ({"penalty": 0.6, "remedies": {NO_DECAY: 0.4}}, []),
     "zeros have a loss near 0": ({"losses": (0.4, 0.4, 0.39, 0.39, 0.9), "shift": -0.99}, []),
-    "all losses are 0": ({"losses": STUCK, "shift": -1}, []),
-    "large targets": ({"data": (INPUTS, 100 * INPUTS[:, 0])}, []),
-    "large inputs": ({"data": (100 * INPUTS, INPUTS[:, 0])}, ["badly scaled inputs"]),
+    "large targets": ({"losses": (), "data": (INPUTS, 100 * INPUTS)}, []),
+    "large inputs": ({"data": LARGE_INPUTS, "remedies": {STANDARDIZED: 0.3}}, ["badly scaled inputs"]),
+    "large inputs that the model scales": ({"data": LARGE_INPUTS, "remedies": {STANDARDIZED: 0.9}}, []),
+    "large weights": ({"size": 20, "remedies": {RESCALED: 0.2}}, [START]),
+    "large weights that are better than small ones": ({"size": 20, "remedies": {RESCALED: 0.6}}, []),
+    "weights made large by the steps": ({"losses": JUMPY, "size": 9, "moved": 2, "remedies": {RESCALED: 0.2}}, [HIGH]),
+    "idle layers that matter": ({"idle": True, "remedies": {UPDATED: 0.3}}, ["no update"]),
+    "idle layers that do not": ({"idle": True, "remedies": {UPDATED: 0.4}}, []),
+    "at chance": ({"losses": STUCK}, [NOTHING]),
+    "only the frequencies of the classes": ({"losses": LEVEL, "chance": 0.4}, [NOTHING]),
+    "at chance, but about to learn": ({"losses": (1, 0.6, 0.9, 0.6, 1)}, []),
+    "at chance, and one batch is memorized": ({"losses": STUCK, "remedies": {ONE_BATCH: 0.2}}, [LABELS]),
+    "at chance, and not even one batch": ({"losses": STUCK, "remedies": {ONE_BATCH: 1}}, [NOTHING]),
+    "at chance, unlike new weights": ({"losses": STUCK, "revived": FRESH, "remedies": {ONE_BATCH: 0.2}}, [START]),
+    "collapsed by large steps": ({"losses": STUCK, "revived": (1, 1, 0.5)}, [HIGH]),
 }
 
 
@@ -92,14 +128,36 @@ def test_the_findings_in_any_unit_of_the_loss(case):
     for unit in (1e-6, 1, 1e6):
         found = judged(**given, unit=unit)
         assert [finding.name for finding in found] == expected
-        assert all(finding.value >= finding.threshold for finding in found)
+        assert all((finding.value >= finding.threshold) != (finding.name == NOTHING) for finding in found)
 
 
-def test_a_sentence_has_the_gain_that_was_measured():
-    said = judged(MILD, dead=2)[0].sentence
+@pytest.mark.parametrize(
+    ("given", "is_tried"),
+    [
+        ({"losses": (0.004,) * 4 + (0.9,), "penalty": 0.05}, False),
+        ({"penalty": 0.03}, False),
+        ({"penalty": 0.06}, True),
+        ({"losses": CREEPING, "penalty": 0.06}, False),
+        ({"penalty": 0.06, "shift": -2}, True),
+        ({"losses": STUCK, "penalty": 1e-4}, True),
+    ],
+)
+def test_decay_is_tried_where_it_is_heavy_or_nothing_is_learned(given, is_tried):
+    assert heavy_decay(diagnosis(**given)) == is_tried
+
+
+def test_the_all_clear_needs_trials_that_moved():
+    verdicts = [diagnosis(**given).verdict for given in ({}, {"losses": ()}, {"moved": 0})]
+    assert verdicts == ["nothing wrong", "inconclusive", "inconclusive"]
+
+
+def test_a_sentence_has_the_gain_that_was_measured_or_what_was_ruled_out():
+    said = judged(losses=MILD, dead=2)[0].sentence
     assert "2 of 10 units of conv.weight" in said and "with a tenth of the rate the loss is 0.06 ± 0.001 lower" in said
+    said = judged(losses=STUCK, revived=STUCK, remedies={NO_DECAY: 1})[0].sentence
+    assert all(name in said for name in (SLOWER, FASTER, NO_DECAY, "new weights"))
 
 
 def test_the_new_bias_of_a_convolution_is_zero():
-    new = renewed(training(bias=-20), np.ones(90, bool))
+    new = renewed(training(), np.ones(90, bool))
     assert not new[80:].any() and new[:80].std() == pytest.approx(0.5, rel=0.25)

@@ -144,3 +144,8 @@ def test_spectral_normalization_leaves_a_layer_whose_norm_is_three():
     conv = nnx.Conv(1, 1, (3, 3), padding="CIRCULAR", kernel_init=nnx.initializers.ones, rngs=nnx.Rngs(0))
     np.testing.assert_allclose(nnx.SpectralNorm(conv, rngs=nnx.Rngs(0))(ones[..., None]), 3, rtol=1e-5)
     np.testing.assert_allclose(conv_singular_values(jnp.ones((3, 3, 1, 1)) / 3, (8, 8))[0], 3, rtol=1e-5)
+
+
+def test_a_shape_that_suggests_the_other_layout_gets_a_warning():
+    with pytest.warns(UserWarning, match="is read as 8 × 8 pixels"):
+        fl.networks.conv_singular_values(np.ones((8, 8, 3, 3), np.float32), (8, 8))

@@ -123,3 +123,18 @@ def test_a_schedule_refuses_a_minimum_that_it_cannot_keep():
 def test_a_list_of_layers_becomes_a_smaller_list():
     layers = [(jnp.array([[1.0, 2.0], [3.0, 4.0]]), None), (jnp.array([[0.0, 5.0]]), None)]
     assert [(w.tolist(), b) for w, b in compact(layers, jnp.ones(2))] == [([[3, 4]], None), ([[5]], None)]
+
+
+def test_the_multiplications_of_a_model_of_tokens_are_counted():
+    class Words(eqx.Module):
+        table: eqx.nn.Embedding
+        attention: eqx.nn.MultiheadAttention
+
+        def __call__(self, tokens):
+            x = jax.vmap(self.table)(tokens)
+            return self.table.weight @ (x + self.attention(x, x, x)).mean(0)
+
+    key = jax.random.key(0)
+    model = Words(eqx.nn.Embedding(8, 8, key=key), eqx.nn.MultiheadAttention(2, 8, key=key))
+    found = fl.networks.prune(model, 0.5, x=np.arange(6))
+    assert [layer.all_products for layer in found.layers] == [64] + [6 * 64] * 4

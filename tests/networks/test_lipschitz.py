@@ -79,3 +79,29 @@ def test_weights_that_are_not_finite_are_refused():
     model = jax.tree.map(lambda a: a * np.nan, eqx.nn.Linear(2, 2, key=KEYS[0]))
     with pytest.raises(fl.InputError, match="model.weight: .*NaN"):
         lipschitz_bound(model, (2,))
+
+
+@pytest.mark.parametrize(
+    "activation",
+    [
+        jax.nn.gelu,
+        lambda z: jax.nn.gelu(2 * z, approximate=False),
+        jax.nn.silu,
+        jax.nn.softplus,
+        jax.nn.leaky_relu,
+        lambda z: jax.nn.leaky_relu(z, 1.5),
+        jax.nn.elu,
+    ],
+)
+def test_an_activation_counts_with_its_steepest_slope(activation):
+    relu, other = (eqx.nn.MLP(4, 4, 8, 1, f, key=jax.random.key(0)) for f in (jax.nn.relu, activation))
+    z = np.linspace(-20, 20, 4001, dtype=np.float32)
+    steepest = np.max(np.abs(jax.jit(jax.vmap(jax.grad(activation)))(z)))
+    ratio = fl.networks.lipschitz_bound(other, (4,)) / fl.networks.lipschitz_bound(relu, (4,))
+    assert steepest * (1 - 1e-6) <= ratio <= steepest * (1 + 1e-4)
+
+
+@pytest.mark.parametrize("activation", [jnp.square, jnp.exp, lambda z: jnp.where(z > 1, z, 0)])
+def test_elementwise_functions_without_a_bound_are_refused(activation):
+    with pytest.raises(fl.InputError, match="a network with the operation"):
+        fl.networks.lipschitz_bound(eqx.nn.MLP(4, 4, 8, 1, activation, key=jax.random.key(0)), (4,))

@@ -23,7 +23,7 @@ from __future__ import annotations
 import dataclasses
 import time
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, nullcontext
 from typing import Any, NamedTuple
 
 import equinox as eqx
@@ -38,6 +38,9 @@ from ..core.constrained import Constrained
 from ..core.debugging import allows_nonfinite
 from ..core.errors import InputError, check_count, check_fraction, check_positive, guard, is_traced
 from ..core.host_calls import host_errors
+from ..core.models import as_array, is_torch_module
+from ..core.models.torch_model import copy_with
+from ..core.models.torch_problem import TorchProblem
 from ..core.prepared import Prepared, prepare_problem
 from ..core.problem import Problem
 from ..core.progress import Bar, check_progress, interruptible
@@ -45,12 +48,14 @@ from ..core.setup import check_key
 from .bounds import Box, flat_bounds
 from .constraint_manifold import Surface
 from .examination import Examination, Finding, Settings, Subject
+from .large_models import first_test, slope_of, slope_of_module
 from .scaling import Rescaled, equilibrate, in_user_units
 from .stages import judge, small_hessian
 
 __all__ = ["Certified", "Limits", "certified", "certify", "escape", "full_precision"]
 
 DENSE_LIMIT = 2000  # with up to so many real coordinates the whole Hessian is computed
+_MANY_ARRAYS, _LARGE = 8, 200_000  # beyond both, in arrays and in coordinates, a point counts as a large network
 _MINIMA = (Verdict.LOCAL_MINIMUM, Verdict.MINIMUM_MODULO_SYMMETRY, Verdict.GLOBAL_MINIMUM)
 _DECIDED = (Verdict.STRICT_SADDLE, *_MINIMA)
 # From which ratio of the variables' units the tests run again, after a decided verdict and after any other.
@@ -79,6 +84,10 @@ class Limits:
             check_fraction(name, getattr(self, name))
         check_count("max_hvp", self.max_hvp, 4)
         check_progress(self.progress)
+
+    def tolerance_in(self, dtype: Any) -> float:
+        """`tolerance`, or its default for this precision."""
+        return max(1e-6, 1e3 * float(np.finfo(dtype).eps)) if self.tolerance is None else float(self.tolerance)
 
 
 class Certified(NamedTuple):
@@ -116,6 +125,7 @@ def certify(
     **Arguments:**
     - `problem`, `x`, `lower`, `upper`, `constraints`, `args`, `has_aux`: as for `minimize`. Coordinates that the
       objective pushes against a bound are left out; the curvature counts on the others, along the constraints.
+      `x` may be a `torch.nn.Module`, which is not changed; `problem(module, *args)` then returns a scalar tensor.
     - `key`: a key of `jax.random`, or a seed, for Lanczos' random start. Needed with more than 2,000 real coordinates
       (or more than `max_hvp`), where the dense Hessian is not computed.
     - `tolerance`: a point is stationary if the gradient can lower the value by at most `tolerance` · |f|; where f is
@@ -141,17 +151,51 @@ def certify(
     limits = Limits(key, tolerance, curvature_tolerance, failure_probability, max_hvp, seconds, progress)
     if is_traced((x, args)):
         raise InputError("x", "a traced value", "concrete arrays: certify runs outside jit")
-    with full_precision():
-        prepared = prepare_problem(problem, x, args=args, has_aux=has_aux, constraints=constraints)
+    point, is_free = x, lower is None and upper is None and constraints is None
+    if is_torch_module(x):
+        problem, args, has_aux = _of_module(problem, x, args, has_aux), (), False
+        point = problem.start
+    if isinstance(problem, TorchProblem) and is_free:
+        model = problem.model
+        if model.size > min(DENSE_LIMIT, limits.max_hvp) or model.rounding > np.finfo(np.float32).eps:
+            tolerance = limits.tolerance_in(model.dtype)
+            if early := first_test(slope_of_module(problem, point), x, tolerance, seconds, clock):
+                return early
+    with full_precision(), _precision_of(problem):
+        prepared = prepare_problem(problem, point, args=args, has_aux=has_aux, constraints=constraints)
+        if is_free and _is_large(prepared.x) and not isinstance(problem, TorchProblem | Constrained):
+            tolerance = limits.tolerance_in(trees.real_dtype(prepared.x))
+            with host_errors():
+                if early := first_test(slope_of(prepared), x, tolerance, seconds, clock):
+                    return early
         found = certified(prepared, *flat_bounds(lower, upper, prepared.x), limits, clock)
     return dataclasses.replace(found.certificate, x=x)
+
+
+def _of_module(loss: Any, module: Any, args: tuple, has_aux: bool) -> TorchProblem:
+    if isinstance(loss, TorchProblem) or not callable(loss):
+        raise InputError("problem", type(loss).__name__, "a function of the module that returns a scalar tensor")
+    return TorchProblem(module, lambda module: loss(module, *args)[0] if has_aux else loss(module, *args))
+
+
+def _precision_of(problem: Any) -> Any:
+    """A module of 64 bits keeps them, whatever JAX is set to."""
+    return (
+        jax.enable_x64(True)
+        if isinstance(problem, TorchProblem) and problem.model.dtype == np.float64
+        else nullcontext()
+    )
+
+
+def _is_large(point: PyTree) -> bool:
+    return len(jax.tree.leaves(point)) > _MANY_ARRAYS and trees.flat_size(point) > _LARGE
 
 
 def certified(prepared: Prepared, lower: Any, upper: Any, limits: Limits, clock: float) -> Certified:
     """`certify` for a problem that was prepared in `full_precision`, with flat bounds and the time of the call."""
     problem, point = prepared.problem, prepared.x
     x, rounding = prepared.rebuild(point), float(np.finfo(trees.real_dtype(point)).eps)
-    tolerance = max(1e-6, 1e3 * rounding) if limits.tolerance is None else float(limits.tolerance)
+    tolerance = limits.tolerance_in(trees.real_dtype(point))
     unknown: dict[str, Any] = {"gradient_scale": float("nan"), "tolerance": tolerance}
     surface = Surface(problem, point, lower, upper) if isinstance(problem, Constrained) else None
     if surface is not None and surface.gap > tolerance:
@@ -222,7 +266,9 @@ def _unconstrained(prepared: Prepared, rounding: float, settings: Settings) -> _
     """The tests of a whole problem; in float64 if it has kinks, since float32 cannot tell whether a point is on one."""
 
     def examined(of: Prepared) -> _Examined:
-        return _examined(Subject(of.problem, of.x, rounding, lambda: _tangents(prepared)), settings)
+        # The search for arrays that grow forever holds two vectors for each array.
+        subject = Subject(of.problem, of.x, rounding, lambda: _tangents(prepared), has_names=not _is_large(of.x))
+        return _examined(subject, settings)
 
     point = prepared.x
     if trees.real_dtype(point) == np.float64 or not settings.is_dense or not prepared.problem.kinks(point):
@@ -313,7 +359,7 @@ def escape(certificate: Certificate) -> PyTree:
     """The point with a lower value that the certificate has found.
 
     **Returns:** `x + step · direction`, in the form of the certified point; its value is lower by
-    `certificate.decrease`.
+    `certificate.decrease`. Of a PyTorch module it is a copy.
 
     **Raises:** `InputError` where the certificate has no such point.
     """
@@ -323,6 +369,10 @@ def escape(certificate: Certificate) -> PyTree:
         stationary = certificate.verdict is not Verdict.NOT_STATIONARY
         hint = "no lower point was found" if stationary else "call minimize from this point"
         raise InputError("certificate", f"'{certificate.verdict}'", f"'{Verdict.STRICT_SADDLE}'; {hint}")
+    if is_torch_module(module := certificate.x):
+        own, step = dict(module.named_parameters()), certificate.step
+        directions: Any = certificate.direction
+        return copy_with(module, {name: as_array(own[name]) + step * np.asarray(v) for name, v in directions.items()})
     point, rebuild = inputs.split(certificate.x)
     flat, v = trees.flatten(point), trees.flatten(certificate.direction)
     return rebuild(trees.unflatten(flat + certificate.step * v, point))

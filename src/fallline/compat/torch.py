@@ -1,43 +1,67 @@
-"""PyTorch: a module and its loss as a problem.
+"""PyTorch. `fallline.diagnose`, `Monitor`, `certify` and the tools of `fallline.networks` take a module as it is.
+
+This module has what is particular to PyTorch:
 
 ```python
 import fallline as fl
 import fallline.compat.torch as ft
 
-problem, x0 = ft.problem(module, lambda module: loss(module(inputs), targets))
-certificate = fl.certify(problem, x0)  # what kind of point did training stop at?
-ft.assign(module, fl.escape(certificate))  # write another point into the module
-print(ft.diagnose(loss, module, loader, optimizer))  # or: what holds back the training?
+optimizer = ft.DiffGrad(module.parameters(), lr=1e-3)  # also PSGD, MFAC, AdaGradNorm, and any Optax transformation
+trainer.add_callback(ft.MonitorCallback(trainer))  # `Monitor` in the Hugging Face Trainer
+
+problem, x0 = ft.problem(module, lambda module: loss(module(inputs), targets))  # for `minimize` and `sweep`
+ft.assign(module, fl.minimize(problem, x0).x)
 ```
 
-PyTorch is needed at the first call only: `pip install torch`.
+PyTorch is imported at first use: `pip install torch`.
 """
 
 from __future__ import annotations
 
 import importlib
-import threading
-import warnings
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from ..core.errors import InputError
+from ..core.models import torch_model
+from ..core.models.tensors import as_tensor, pytorch
+from ..core.models.torch_problem import TorchProblem
 from ..core.oracles import Oracles
-from ..diagnosis.diagnose import Diagnosis, examine
-from .torch_training import TorchTraining, as_array, functional_loss
+from ..diagnosis.diagnose import Diagnosis
+from ..diagnosis.diagnose import diagnose as diagnose_any
 
-__all__ = ["assign", "diagnose", "problem"]
+if TYPE_CHECKING:
+    from .torch_optimizers import MFAC as MFAC
+    from .torch_optimizers import PSGD as PSGD
+    from .torch_optimizers import AdaGradNorm as AdaGradNorm
+    from .torch_optimizers import DiffGrad as DiffGrad
+    from .torch_optimizers import OptaxOptimizer as OptaxOptimizer
+    from .torch_trainer import MonitorCallback as MonitorCallback
+
+__all__ = ["assign", "diagnose", "keep_pruned", "problem"]
+
+# Subclasses of PyTorch's and Hugging Face's classes, which can be defined only after importing those.
+_CLASSES = {
+    **dict.fromkeys(("AdaGradNorm", "DiffGrad", "MFAC", "OptaxOptimizer", "PSGD"), "torch_optimizers"),
+    "MonitorCallback": "torch_trainer",
+}
+
+
+def __getattr__(name: str) -> Any:
+    if name in _CLASSES:
+        return getattr(importlib.import_module(f".{_CLASSES[name]}", __package__), name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def problem(module: Any, loss: Callable[[Any], Any], **declared: Any) -> tuple[Oracles, dict[str, np.ndarray]]:
-    """The loss as a function of the module's parameters, with derivatives by `torch.func`.
+    """The loss as a function of the module's parameters, with derivatives by `torch.autograd`.
 
     Where PyTorch has no second derivative of an operation, products come from differences of the gradient.
 
     **Arguments:**
-    - `module`: a `torch.nn.Module` on any device. It is neither copied nor changed.
+    - `module`: a `torch.nn.Module`. It is not changed.
     - `loss`: `loss(module)` returns a scalar tensor. It finds the parameters of the point in the module.
     - `declared`: `lower_bound` and `symmetry`, as for `Oracles`.
 
@@ -45,48 +69,8 @@ def problem(module: Any, loss: Callable[[Any], Any], **declared: Any) -> tuple[O
 
     **Raises:** `InputError` for a module without such parameters, and for a random loss, as dropout makes it.
     """
-    torch = _torch()
-    places = _parameters(torch, module)
-    if not callable(loss):
-        raise InputError("loss", repr(loss), "a function of the module that returns a scalar tensor")
-
-    objective, last = functional_loss(torch, module, loss), threading.local()
-
-    def tensors(x: Mapping[str, np.ndarray]) -> dict[str, Any]:
-        return {name: torch.as_tensor(x[name], dtype=p.dtype, device=p.device) for name, p in places.items()}
-
-    def value(x: dict[str, np.ndarray]) -> np.ndarray:
-        known = getattr(last, "x", None)
-        if known is not None and all(np.array_equal(x[name], known[name]) for name in known):
-            return last.value
-        with torch.no_grad():
-            return as_array(torch, objective(tensors(x)))
-
-    def gradient(x: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
-        slopes, found = torch.func.grad_and_value(objective)(tensors(x))
-        last.x, last.value = x, as_array(torch, found)  # the loop asks for the value at the same point next
-        return {name: as_array(torch, slope) for name, slope in slopes.items()}
-
-    def hvp(x: dict[str, np.ndarray], v: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
-        with torch.nn.attention.sdpa_kernel(torch.nn.attention.SDPBackend.MATH):  # the others have no such derivative
-            products = torch.func.jvp(torch.func.grad(objective), (tensors(x),), (tensors(v),))[1]
-        return {name: as_array(torch, product) for name, product in products.items()}
-
-    x0 = {name: as_array(torch, parameter).copy() for name, parameter in places.items()}
-    once, again = value(x0), value(x0)
-    if once.shape:
-        raise InputError("loss", f"a tensor of shape {once.shape}", "a scalar tensor, such as its mean")
-    if not np.allclose(once, again, rtol=1e-4, equal_nan=True):
-        expected = "the same value at each call; `module.eval()` turns dropout off"
-        raise InputError("loss", f"{once:.6g}, then {again:.6g} at the same point", expected)
-    value.__name__ = getattr(loss, "__name__", "loss")
-    try:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # PyTorch's own code is deprecated; the loss itself was called above
-            hvp(x0, x0)
-    except NotImplementedError:  # in recurrent layers, for example
-        return Oracles(value, gradient, **declared), x0
-    return Oracles(value, gradient, hvp, **declared), x0
+    made = TorchProblem(module, loss, **declared)
+    return made, made.start
 
 
 def diagnose(
@@ -95,27 +79,16 @@ def diagnose(
     batches: Any,
     optimizer: Any = None,
     *,
-    steps: int = 50,
+    steps: int | None = None,
     eigenvalues: int = 1,
     seconds: float | None = None,
     progress: bool | str = "auto",
+    **options: Any,
 ) -> Diagnosis:
-    """`fallline.diagnose` for a PyTorch module: what holds back its training. Nothing that is passed is changed.
-
-    **Arguments:** `loss` — `loss(module, batch)` returns a scalar tensor, the mean over the batch; `batches` — a
-    `DataLoader`, or a sequence of batches; `optimizer` — that of the training, with its present state. For SGD, Adam,
-    AdamW and RMSprop its learning rate is compared with the largest stable one. The others are as for
-    `fallline.diagnose`.
-
-    **Raises:** `InputError` as `fallline.diagnose` does.
-    """
-    torch = _torch()
-    _parameters(torch, module)
-    if not callable(loss):
-        raise InputError("loss", repr(loss), "a function of the module and a batch that returns a scalar tensor")
-    if optimizer is not None and not isinstance(optimizer, torch.optim.Optimizer):
-        raise InputError("optimizer", type(optimizer).__name__, "a torch.optim.Optimizer, or None")
-    return examine(TorchTraining(torch, loss, module, batches, optimizer), steps, eigenvalues, seconds, progress)
+    """`fallline.diagnose`, for a PyTorch module only."""
+    torch_model.parameters_of(module, "module")
+    limits: dict[str, Any] = {"steps": steps, "eigenvalues": eigenvalues, "seconds": seconds, "progress": progress}
+    return diagnose_any(loss, module, batches, optimizer, **limits, **options)
 
 
 def assign(module: Any, x: Mapping[str, Any]) -> None:
@@ -123,28 +96,36 @@ def assign(module: Any, x: Mapping[str, Any]) -> None:
 
     **Raises:** `InputError` where names or shapes are not those of the module.
     """
-    torch = _torch()
-    places = _parameters(torch, module)
-    shapes = {name: tuple(p.shape) for name, p in places.items()}
+    shapes = {name: tuple(p.shape) for name, p in torch_model.parameters_of(module, "module").items()}
     if not isinstance(x, Mapping) or {name: np.shape(a) for name, a in x.items()} != shapes:
         raise InputError("x", type(x).__name__, f"arrays by name, as `problem` returns them: {', '.join(shapes)}")
-    with torch.no_grad():
-        for name, parameter in places.items():
-            parameter.copy_(torch.as_tensor(np.array(x[name])))
+    torch_model.assign(module, x)
 
 
-def _torch() -> Any:
-    try:
-        return importlib.import_module("torch")
-    except ImportError as error:
-        raise ImportError("fallline.compat.torch needs PyTorch: pip install torch") from error
+def keep_pruned(optimizer: Any, pruned: Any) -> Any:
+    """Set the pruned weights back to 0 after each step of an optimizer, so that a pruned module can train on.
 
+    **Arguments:** `optimizer` — any `torch.optim.Optimizer` of the pruned module; `pruned` — what `networks.prune` or
+    `descent.m_fac_prune` returned for a module.
 
-def _parameters(torch: Any, module: Any) -> dict[str, Any]:
-    """The parameters that require a gradient, by name."""
+    **Returns:** the handle of the hook; its `remove()` ends this.
+
+    **Raises:** `InputError` for other arguments, and for the optimizer of the module before pruning.
+    """
+    torch = pytorch()
+    module = getattr(pruned, "model", getattr(pruned, "params", None))
     if not isinstance(module, torch.nn.Module):
-        raise InputError("module", type(module).__name__, "a torch.nn.Module")
-    found = {name: p for name, p in module.named_parameters() if p.requires_grad}
-    if not found:
-        raise InputError("module", type(module).__name__, "a module with parameters that require a gradient")
-    return found
+        raise InputError("pruned", type(pruned).__name__, "the result of `prune` or `m_fac_prune` for a module")
+    held = {id(p) for group in getattr(optimizer, "param_groups", ()) for p in group["params"]}
+    parameters = {name: p for name, p in module.named_parameters() if id(p) in held}
+    if not parameters:
+        expected = "an optimizer of the pruned module, which is a copy of the original"
+        raise InputError("optimizer", f"{type(optimizer).__name__} of other parameters", expected)
+    masks = ((parameters[name], np.asarray(mask)) for name, mask in pruned.mask.items() if name in parameters)
+    removed = [(p, as_tensor(~mask).to(p.device)) for p, mask in masks if not mask.all()]
+
+    def apply(*_: Any) -> None:
+        for p, mask in removed:
+            p.detach().masked_fill_(mask.to(p.device), 0)
+
+    return optimizer.register_step_post_hook(apply)

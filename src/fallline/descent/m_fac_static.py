@@ -37,7 +37,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 import equinox as eqx
@@ -50,6 +50,8 @@ from ..core import trees
 from ..core.errors import InputError, check_count, check_fraction, check_positive, is_traced
 from ..core.inputs import as_arrays, as_floats
 from ..core.memory import check_allocation
+from ..core.models import is_tensor, is_torch_module, split
+from ..core.models.torch_model import TorchModel
 from .gram import damped_cholesky
 
 __all__ = ["InverseFisher", "Pruned", "inverse_fisher", "m_fac_prune", "pruning_densities"]
@@ -162,7 +164,7 @@ class Pruned(NamedTuple):
 
 def m_fac_prune(
     params: PyTree,
-    gradients: Callable[[PyTree, Array], PyTree],
+    gradients: Callable[[PyTree, Any], PyTree],
     sparsity: float,
     *,
     recomputations: int = 16,
@@ -174,15 +176,17 @@ def m_fac_prune(
     """Prune by M-FAC's optimal brain surgeon (Frantar, Kurtic and Alistarh 2021), without training between the steps.
 
     **Arguments:**
-    - `params`: the parameters of a trained model.
+    - `params`: the parameters of a trained model; or a `torch.nn.Module`, of which the result has a pruned copy.
     - `gradients`: a traceable function `(params, j) -> gradients`: like the parameters with a leading axis of m, for
-      single examples or minibatches. It is called once for each pruning step j = 0, 1, ….
+      single examples or minibatches. It is called once for each pruning step j = 0, 1, …. For a module it
+      returns the m losses instead, as scalar tensors: best from a generator, so that one graph exists at a time.
     - `sparsity`: the share of the prunable weights to remove, in [0, 1); `recomputations`: n, at least 1.
     - `lam`, `block`: as for `inverse_fisher`; blocks consist of the weights that are left.
     - `mask`: booleans like `params`, True for weights that are left so far; by default all.
     - `prunable`: a boolean for each leaf; by default True for those with two axes or more: biases are not pruned.
 
-    Compiled as a whole, once for each call; inside `jit` and `vmap` too.
+    For a module `mask` and `prunable` are dictionaries by name. Otherwise it is compiled as a whole, once for each
+    call; inside `jit` and `vmap` too.
 
     **Raises:** `InputError` for numbers out of range, for a `sparsity` below that of `mask`, for pytrees and
     gradients that do not fit, and where the gradients and their factors are larger than memory.
@@ -192,6 +196,10 @@ def m_fac_prune(
     check_positive("lam", lam)
     if not callable(gradients):
         raise InputError("gradients", type(gradients).__name__, "a function (params, j) -> gradients")
+    module, rebuild = None, None
+    if is_torch_module(params):
+        module = TorchModel(params, gradients, argument="params")
+        params, rebuild = module.named(module.x), split(params, "params")[1]
     params = as_arrays(params)
     for leaf in jax.tree.leaves(params):
         if not trees.is_floating(leaf) or jnp.iscomplexobj(leaf) or not jnp.size(leaf):
@@ -202,7 +210,8 @@ def m_fac_prune(
     alive = _alive(params, chosen, mask)
     kept = _kept(int(alive.sum()), alive.size, float(sparsity), int(recomputations))
     size = _block_size(block, alive.size)
-    _check_memory(_gradients_of(gradients, params), alive.size, size, trees.real_dtype(weights))
+    if module is None:
+        _check_memory(_gradients_of(gradients, params), alive.size, size, trees.real_dtype(weights))
 
     def drop(carry: tuple[Array, Array], step: tuple[Array, Array]) -> tuple[tuple[Array, Array], None]:
         w, alive = carry
@@ -215,10 +224,35 @@ def m_fac_prune(
     def run(w: Array, alive: Array) -> tuple[Array, Array]:
         return jax.lax.scan(drop, (jnp.where(alive, w, 0), alive), (jnp.arange(len(kept)), jnp.asarray(kept)))[0]
 
-    w, left = run(trees.flatten(weights), jnp.asarray(alive))
+    w, left = trees.flatten(weights), jnp.asarray(alive)
+    if module is None:
+        w, left = run(w, left)
+    else:
+        w = jnp.where(left, w, 0)
+        for j, keep in enumerate(kept):
+            rows = _module_gradients(module, gradients, eqx.combine(trees.unflatten(w, weights), rest), chosen, j, size)
+            w, left = _compiled_surgeon(w, left, rows.astype(w.dtype, copy=False), keep, lam, block)
     flags = jax.tree.map(lambda a: jnp.ones(jnp.shape(a), bool), params)
     flags = eqx.combine(trees.unflatten(left, eqx.filter(flags, chosen)), flags)
-    return Pruned(eqx.combine(trees.unflatten(w, weights), rest), flags, 1 - int(kept[-1]) / alive.size)
+    pruned = eqx.combine(trees.unflatten(w, weights), rest)
+    return Pruned(pruned if rebuild is None else rebuild(pruned), flags, 1 - int(kept[-1]) / alive.size)
+
+
+def _module_gradients(model: TorchModel, losses: Any, x: PyTree, chosen: PyTree, j: int, size: int) -> np.ndarray:
+    """The gradients of `losses(module, j)` at `x` by the chosen weights, as rows."""
+    expected = "a function (module, j) that returns scalar tensors, the losses of examples or minibatches"
+    rows: list[np.ndarray] = []
+    with model.at(model.point(np.concatenate([np.ravel(x[layer.name]) for layer in model.layers])), j):
+        values = losses(model.module, j)
+        for value in values if isinstance(values, Iterable) and getattr(values, "ndim", 1) else [None]:
+            if not is_tensor(value) or value.ndim or not value.requires_grad:
+                raise InputError("gradients", f"a function that returns {trees.describe(values)}", expected)
+            slopes = model.named(model.slope(value, retain=True))
+            rows.append(np.concatenate([a.ravel() for a in jax.tree.leaves(eqx.filter(slopes, chosen))]))
+            _check_memory(len(rows), rows[0].size, size, rows[0].dtype)
+    if not rows:
+        raise InputError("gradients", "a function that returns no loss", expected)
+    return np.stack(rows)
 
 
 def surgeon(
@@ -240,6 +274,9 @@ def surgeon(
     if order is not None:
         w, left = jnp.zeros_like(w).at[order].set(w), jnp.zeros_like(left).at[order].set(left)
     return w, left
+
+
+_compiled_surgeon = jax.jit(surgeon, static_argnames="block")
 
 
 def pruning_densities(start: float, end: float, recomputations: int) -> Float[np.ndarray, " n"]:

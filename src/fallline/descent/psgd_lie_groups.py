@@ -29,9 +29,10 @@ Departures: none in the fits. The low-rank group is from a later paper. The defa
 the author's later code; the first code has "max" and 0.01. μ = 1 is refused, because it can make a diagonal entry zero.
 
 With "newton" the steps are like Newton's: use learning rates of 0.02 to 0.1 (up to 1 without noise). With "fisher" they
-are like Adam's: 0.002 to 0.01, since P is F^{−1/2}, not F⁻¹. The default group is `Kronecker()` for matrices, best with
-at most a few thousand rows and columns, and `Diagonal()` for all other arrays. The affine groups need a bias as the
-last row of its matrix, in one array.
+are like Adam's: 0.002 to 0.01, since P is F^{−1/2}, not F⁻¹. The default group is `Kronecker` for matrices and
+`Diagonal()` for all other arrays. A side of a matrix is dense unless it is longer than 1,024 and than twice the other,
+as the vocabulary of an embedding is: then it is diagonal. The affine groups need a bias as the last row of its matrix,
+in one array.
 """
 
 from __future__ import annotations
@@ -62,6 +63,8 @@ from .lie_groups import NORMALIZERS, Diagonal, Fit, Group, Kronecker, Normalizer
 __all__ = ["psgd_lie_groups", "scale_by_psgd"]
 
 Curvature = Literal["newton", "fisher"]
+
+_LONG = 1024  # up to this length a side is dense by default, whatever the other one
 
 
 class PSGDState(NamedTuple):
@@ -230,11 +233,21 @@ def _groups(group: Any, blocks: list[Array], whole: bool) -> list[Any]:
     """The group of each block."""
     if callable(group) and not isinstance(group, Group):
         return [group(block) for block in blocks]
-    wanted: Group = Kronecker() if group is None else group
+    if group is None:
+        return [_default_group(block.shape) for block in blocks]
+    wanted: Group = group
     if whole or isinstance(wanted, Diagonal):
         return [wanted] * len(blocks)
     axes = 2 if isinstance(wanted, Kronecker) else 1
     return [wanted if block.ndim == axes else Diagonal() for block in blocks]
+
+
+def _default_group(shape: tuple[int, ...]) -> Group:
+    """One whose state is at most a few times as large as a large array."""
+    if len(shape) != 2:
+        return Diagonal()
+    longest = max(_LONG, 2 * min(shape))
+    return Kronecker("dense" if shape[0] <= longest else "diagonal", "dense" if shape[1] <= longest else "diagonal")
 
 
 def _started(group: Group, fit: Fit, v: Array, h: Array, count: Array) -> Fit:

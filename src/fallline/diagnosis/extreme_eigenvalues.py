@@ -28,7 +28,9 @@ _INTERVAL = 3  # steps between two looks at the eigenvalues
 _EQUAL = 100  # rounding errors up to which two eigenvalues are one
 _FAINT = 1e-3  # the part of a copy in the first vector, relative to what is usual, is below this at first
 _WEAK = 0.03  # and later still below this part of its original's
-_follow = functools.partial(jax.jit, donate_argnames="image")(follow_lanczos)
+_COSTLY = 10**5  # from so many entries on, a product costs far more than a look at the eigenvalues
+_follow = jax.jit(follow_lanczos)
+_follow_in_place = jax.jit(follow_lanczos, donate_argnames="run")
 
 
 class Extremes(NamedTuple):
@@ -61,17 +63,17 @@ def extreme_eigenvalues(
     `most` — the largest number of products; `vectors` — whether to compute the two extreme vectors, which takes as many
     products again where the basis does not fit into 256 MB.
     """
-    start = start / jnp.linalg.norm(start)
-    most = min(most, start.size)
-    run, basis = start_lanczos(start, most), []
+    most, interval = min(most, start.size), 1 if start.size >= _COSTLY else _INTERVAL
     held = vectors and most * start.size * start.dtype.itemsize <= _MOST_BASIS
+    run, basis, again = _begun(start, most), [], start if vectors and not held else None
+    del start
     while True:
         if held:
             basis.append(run.current)
-        run = _follow(run, product(run.current))
+        run = (_follow if held else _follow_in_place)(run, product(run.current))
         steps = int(run.steps)
         ended = steps == most or not bool(run.alive)
-        if ended or steps % _INTERVAL == 0:
+        if ended or steps >= _INTERVAL and steps % interval == 0:
             values, errors, weights = _distinct(run)
             top, bottom, size = slice(len(values) - largest, None), slice(0, smallest), np.max(np.abs(values))
             close = all(errors[top] <= tolerance * np.abs(values[top])) and all(errors[bottom] <= tolerance * size)
@@ -79,11 +81,16 @@ def extreme_eigenvalues(
                 break
     found = None
     if vectors:
-        ends = np.stack([weights[:, -1], weights[:, 0]]).astype(start.dtype)
-        combined = _combine(basis, ends) if held else _again(product, start, ends)
+        ends = np.stack([weights[:, -1], weights[:, 0]]).astype(run.current.dtype)
+        combined = _combine(basis, ends) if again is None else _again(product, again, ends)
         found = tuple(v / jnp.linalg.norm(v) for v in combined)
     down = slice(None, None, -1)
     return Extremes(values[down][:largest], errors[down][:largest], values[:smallest], errors[:smallest], found, steps)
+
+
+@functools.partial(jax.jit, static_argnames="capacity")
+def _begun(start: Array, capacity: int) -> Lanczos:
+    return start_lanczos(start / jnp.linalg.norm(start), capacity)
 
 
 def _distinct(run: Lanczos) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
@@ -122,7 +129,7 @@ def _combine(basis: list[Array], weights: Float[Array, "2 k"]) -> tuple[Array, .
 
 def _again(product: Callable[[Array], Array], start: Array, weights: np.ndarray) -> list[Array]:
     """The same combinations, by running the recurrence a second time."""
-    run, sums = start_lanczos(start, weights.shape[1]), [jnp.zeros_like(start)] * 2
+    run, sums = _begun(start, weights.shape[1]), [jnp.zeros_like(start)] * 2
     for column in weights.T:
         sums = [total + w * run.current for total, w in zip(sums, column, strict=True)]
         run = _follow(run, product(run.current))

@@ -15,11 +15,14 @@ from jaxtyping import Array, PyTree
 
 from ..core import trees
 from ..core.errors import InputError, check_count, check_fraction, check_positive
+from ..core.models import is_torch_module
 from ..core.optimizer import Optimizer
 from ..core.problem import Problem
 from ..core.progress import Progress
+from .batches import rows_of
 from .optimizer_response import Response
-from .training import Training, failure
+from .steps import failure
+from .training import Training
 
 __all__ = ["Monitor"]
 
@@ -35,14 +38,14 @@ class Monitor:
     monitor = fl.Monitor(loss, optimizer, log=print)
     for batch in loader:
         model, state = step(model, state, batch)
-        monitor(model, state, batch)
+        monitor(model, state, batch)  # in PyTorch: monitor(model, batch=batch)
 
     fl.minimize(problem, x0, solver, callback=fl.Monitor(log=print))  # which knows loss and optimizer
     ```
 
     Now and then a call measures: two gradients and a product or two with the Hessian. All other calls return at once.
-    The first measurement compiles this, which takes some seconds once (`compiling`) and is no part of the share. What
-    `log` takes is a part of it.
+    The first measurement compiles this and takes twenty products. Its time (`compiling`) is no part of the share; what
+    `log` takes is. Weights, gradients, buffers and random generators stay as they were.
 
     **Arguments:**
     - `loss`, `optimizer`: as for `diagnose`; neither for `minimize`.
@@ -80,8 +83,9 @@ class Monitor:
         self._loss, self._optimizer, self._share, self._log = loss, update, float(share), log
         self._began, self._spent, self._last, self.compiling = time.perf_counter(), 0.0, 0.0, 0.0
         self._steps, self._before = int(steps), None
-        self._scatter: deque[tuple[float, float]] = deque(maxlen=_WINDOW)
+        self._scatter: deque[tuple[float, ...]] = deque(maxlen=_WINDOW)
         self._response: Response | None = None
+        self._size = 0
         self._directions: dict[str, Any] = {}
         self.rows: list[dict[str, float]] = []
 
@@ -102,9 +106,12 @@ class Monitor:
             raise InputError("batch", None, "the batch of the step: monitor(model, optimizer_state, batch)")
         self._steps += 1
         before, self._before = self._before, batch
-        if before is None or not self._is_due() or trees.signature(before) != trees.signature(batch):
+        if before is None or not self._is_due():
             return
-        jax.block_until_ready(model)  # what the training has not finished yet is its own time
+        if 2 * min(rows := (rows_of(before), rows_of(batch))) < max(rows):  # the rest of an epoch has more noise
+            return
+        if not is_torch_module(model):
+            jax.block_until_ready(model)  # what the training has not finished yet is its own time
         self._record(self._steps, lambda: self._of_step(model, optimizer_state, [before, batch]))
 
     def _is_due(self) -> bool:
@@ -129,7 +136,7 @@ class Monitor:
         try:
             return Training(self._loss, model, batches, self._optimizer, state, self._steps)
         except InputError:
-            if self.rows and not _is_finite((model, batches)):
+            if self.rows and not is_torch_module(model) and not _is_finite((model, batches)):
                 return None
             raise
 
@@ -147,26 +154,36 @@ class Monitor:
         (_, first), (loss, second) = (training.gradient(training.x, i) for i in (0, 1))
         if not math.isfinite(loss):
             return {"loss": math.inf}
-        self._scatter.append((float(jnp.vdot(first, second)), float(jnp.sum((first - second) ** 2) / 2)))
+        self._scatter.append(tuple(map(float, _scatter(first, second))))
+        del first, second
         signal, noise = map(sum, zip(*self._scatter, strict=True))
         row = {"loss": float(loss), "noise": noise / signal if signal > 0 else math.inf}
-        row["curvature"] = self._power("curvature", training, jnp.ones(()))
-        if len(self.rows) % _RESPONSE == 0:
+        if len(self.rows) % _RESPONSE == 0 or self._size != training.size:  # layers may be unfrozen on the way
+            self._size = training.size
             self._response = training.response()
-        if (response := self._response) is not None and bool(response.is_linear):
-            row["edge"] = self._power("edge", training, jnp.sqrt(response.rates)) * float(response.alternating) / 2
+        with training.hessian([1]) as product:
+            row["curvature"] = self._power("curvature", training, product, jnp.ones(()))
+            if (response := self._response) is not None and bool(response.is_linear):
+                sharpness = self._power("edge", training, product, jnp.sqrt(response.rates))
+                row["edge"] = sharpness * float(response.alternating) / 2
         return row
 
-    def _power(self, name: str, training: Training, scale: Any) -> float:
+    def _power(self, name: str, training: Training, product: Callable[[Any], Any], scale: Any) -> float:
         """One step of the power method, and some at first, for the Hessian between two diagonal matrices."""
         v, steps, value = self._directions.get(name), 1, jnp.zeros(())
-        if v is None:
-            v, steps = np.random.default_rng(0).standard_normal(training.size), _FIRST
-            v = jnp.asarray(v / np.linalg.norm(v), training.dtype)
+        if v is None or v.size != training.size:
+            v, steps = np.random.default_rng(0).standard_normal(training.size, np.float32), _FIRST
+            v = jnp.asarray(v / np.linalg.norm(v), jax.dtypes.canonicalize_dtype(training.dtype))
         for _ in range(steps):
-            v, value = _turned(v, scale, training.product(training.x, scale * v, 1))
+            v, value = _turned(v, scale, product(scale * v))
         self._directions[name] = v
         return float(value)
+
+
+@jax.jit
+def _scatter(first: Array, second: Array) -> tuple[Array, Array]:
+    """Estimates of the squared slope and of the noise, from the gradients of two batches."""
+    return jnp.vdot(first, second), jnp.sum((first - second) ** 2) / 2
 
 
 @jax.jit

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -11,7 +11,12 @@ import numpy as np
 from . import measurements as measuring
 from .measurements import Estimate
 
-__all__ = ["Diagnosis", "Finding", "LayerReport", "Trial"]
+__all__ = ["Diagnosis", "Finding", "LayerReport", "Trial", "listed"]
+
+
+def listed(names: Sequence[str]) -> str:
+    """The first few names, and how many more there are."""
+    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -33,19 +38,24 @@ class Finding:
 @dataclasses.dataclass(frozen=True)
 class Trial:
     """Some more `steps` of the optimizer. `loss`: after them; `gain`: how much lower it is than after as many steps
-    without a change.
+    without a change; `dependence`: as in `Diagnosis`, measured where the model had not learned yet.
     """
 
     steps: int
     loss: Estimate
     gain: Estimate
+    dependence: Estimate | None = None
 
 
 @dataclasses.dataclass(frozen=True)
 class LayerReport:
     """`trace` of the layer's block of the Hessian; `learns`: whether the data change its slopes; `units`, and how many
-    of them are `dead` or `copies` of others. For weights, but not biases, the `largest` and `smallest` curvature of the
-    block, along directions from a few products: the true ends lie further out.
+    of them are `dead` or `copies` of others. For weights, but not biases: their `size` relative to usual initial ones,
+    and with `layer_curvature=True` the `largest` and `smallest` curvature of the block, along directions from a few
+    products (the true ends lie further out).
+
+    `blocked`: the loss depends on the array, but gives it no gradient. `moved`: the root mean square change of its
+    entries with a gradient during the unchanged trial; `idle`: hardly any of them changed.
 
     Units that no weights could make react do not count: a head that the loss does not use, a token that no batch has.
     """
@@ -59,18 +69,26 @@ class LayerReport:
     copies: int
     largest: Estimate | None = None
     smallest: Estimate | None = None
+    size: float | None = None
+    blocked: bool = False
+    moved: float | None = None
+    idle: bool = False
 
 
 @dataclasses.dataclass(frozen=True)
 class Diagnosis:
-    """What `diagnose` found. `verdict` is the name of the first of `findings`, or "nothing wrong".
+    """What `diagnose` found. `verdict` is the name of the first of `findings`. Without findings it is "nothing wrong"
+    if the trials were made, "inconclusive" if there were none or the optimizer stood still, or "interrupted".
 
     An `Estimate` has a `value` and its standard `error`. Curvatures are eigenvalues of the Hessian of the loss.
     - `loss`; `uninformed`: that of a network whose weights are all 0, a scale for gains.
+    - `dependence`: how much higher the loss is with shuffled labels; 0 for a model that does not use its inputs. None
+      where the batches have no labels that could be told from their inputs.
     - `signal`: the squared norm of the expected gradient; `noise`: the mean squared distance of the gradient of one
       batch from it.
     - `largest`, `smallest`: curvature along the two extreme directions, measured on batches that did not determine
-      them; `trace`; `eigenvalues`: the largest ones of the first four batches.
+      them; `trace`; `eigenvalues`: the largest ones of the first four batches. Above 200,000 parameters all of these
+      are of the first batch, and `descent` is left out.
     - `preconditioned`: the largest curvature as the optimizer sees it, with its rate for each coordinate: for SGD the
       learning rate times the largest eigenvalue.
     - `edge`: the learning rate in use, divided by the largest stable one for gradients without noise. None without an
@@ -80,8 +98,8 @@ class Diagnosis:
     - `kinks`: how many units sit on the kink of their activation (a ReLU at 0), each counted once for each example of
       the batches that the curvature is measured on. None where that cannot be known, as in PyTorch.
     - `trials`: a `Trial` for each change of the training; the one named "now" made no step.
-    - `revived`: where a layer is dead, the same trials from new weights in place of those that no longer learn.
-    - `layers`: a `LayerReport` for each array of parameters.
+    - `revived`: the same trials from new weights: in place of dead units, or of all where nothing is learned.
+    - `layers`: a `LayerReport` for each array of parameters; `frozen`: the names of those that require no gradient.
     - `complete`: False after a time limit or Ctrl-C; then some numbers are None.
     """
 
@@ -106,12 +124,21 @@ class Diagnosis:
     steps: int
     complete: bool
     seconds: float
+    dependence: Estimate | None = None
+    frozen: tuple[str, ...] = ()
 
     @property
     def verdict(self) -> str:
         if self.findings:
             return self.findings[0].name
-        return "nothing wrong" if self.complete else "interrupted"
+        if not self.complete:
+            return "interrupted"
+        return "nothing wrong" if self.trials and not self.stands_still else "inconclusive"
+
+    @property
+    def stands_still(self) -> bool:
+        """Whether the optimizer's steps change no parameter."""
+        return all(layer.moved == 0 for layer in self.layers)
 
     @property
     def noise_ratio(self) -> float:
@@ -134,6 +161,14 @@ class Diagnosis:
         ratio = self.noise_ratio
         noise = "no slope left above it" if np.isinf(ratio) else f"{ratio:.3g} times the slope, squared"
         rows = [("loss", str(self.loss)), (f"noise of a batch of {self.batch_size}", noise)]
+        if self.dependence is not None:
+            rows.insert(1, ("with shuffled labels", f"{self.dependence} higher"))
+        for label, names in (
+            ("frozen", self.frozen),
+            ("without a gradient", [layer.name for layer in self.layers if not layer.units]),
+            ("without an update", [layer.name for layer in self.layers if layer.idle]),
+        ):
+            rows += [(label, listed(names))] if names else []
         if self.edge is not None:
             rows.append(("learning rate", f"{self.edge} of the largest stable one"))
             rows.append(("curvature for the optimizer", f"{self.preconditioned}, with its rate for each weight"))
@@ -154,7 +189,9 @@ class Diagnosis:
         for name, trial in self.revived.items():
             rows.append((f"from new weights, {name}", str(trial.loss)))
         if not self.trials:
-            rows.append(("trials", "none were made: a wrong rate or batch may have gone unseen"))
+            rows.append(("trials", "none were made: pass the optimizer, and steps above 0"))
+        elif self.stands_still:
+            rows.append(("trials", "the steps change nothing: set the learning rate that the training had"))
         if not self.complete:
             rows.append(("interrupted", "not everything was measured"))
         return rows

@@ -11,8 +11,17 @@ from jaxtyping import Float, Int
 from ..core import trees
 from ..core.errors import InputError, is_traced
 from ..core.inputs import as_floats, check_finite
+from ..core.models import as_array, is_tensor
 
-__all__ = ["Activations", "Covariance", "as_activations", "covariance", "joint_covariance", "mutual_information"]
+__all__ = [
+    "Activations",
+    "Covariance",
+    "as_activations",
+    "channels_last",
+    "covariance",
+    "joint_covariance",
+    "mutual_information",
+]
 
 _ROWS = 4096  # samples in a block
 _SOME = 256  # samples that show whether a mean must be subtracted first, or too much would cancel
@@ -40,6 +49,13 @@ class Activations(NamedTuple):
         return Activations(stacked[examples].reshape(-1, self.units), self.positions)
 
 
+def channels_last(value: Any) -> Any:
+    """A PyTorch tensor as an array. One of four axes or more has its channels second, and gets them last."""
+    if not is_tensor(value):
+        return value
+    return np.moveaxis(as_array(value), 1, -1) if value.ndim > 3 else as_array(value)
+
+
 def as_activations(name: str, value: Any) -> Activations:
     """Check an array whose first axis is examples and whose last is units; it keeps its precision.
 
@@ -49,7 +65,7 @@ def as_activations(name: str, value: Any) -> Activations:
     if is_traced(value):
         raise InputError(name, "a traced value", "a concrete array: units are matched on the host")
     with jax.enable_x64(True):  # or 64-bit numbers would be converted to 32
-        array = np.asarray(as_floats(name, value, expected, finite=False))
+        array = np.asarray(as_floats(name, channels_last(value), expected, finite=False))
     if array.ndim < 2 or len(array) < 2:
         raise InputError(name, trees.describe(array), expected)
     return Activations(array.reshape(-1, array.shape[-1]), int(np.prod(array.shape[1:-1])))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from typing import Any, NamedTuple
 
 import jax
@@ -11,13 +12,15 @@ from jaxtyping import Bool, Float
 from ..core import trees
 from ..core.errors import InputError, check_count, is_traced
 from ..core.inputs import as_floats, check_finite, is_nnx_module
+from ..core.models import as_array, is_tensor, is_torch_module, without_tensors
 
 __all__ = ["Samples", "Scores", "read_samples", "read_scores"]
 
 _EXPECTED = (
-    "an array of shape (d, e), a tuple (K, Q) with W = KQᵀ, or an Equinox MultiheadAttention or Flax NNX "
-    "MultiHeadAttention"
+    "an array of shape (d, e), a tuple (K, Q) with W = KQᵀ, or an attention layer of Equinox, Flax NNX or PyTorch"
 )
+_PROJECTIONS = (("key", "query"), ("k_proj", "q_proj"), ("k_lin", "q_lin"))  # as Hugging Face models name them
+_OTHER_SCORES = ("rotary", "rope", "relative", "distance", "alibi", "q_norm", "k_norm", "position_emb", "position_bias")
 
 
 class Samples(NamedTuple):
@@ -46,6 +49,7 @@ def read_samples(tokens: Any, queries: Any, mask: Any) -> Samples:
     shape = z.shape[:-1]
     allowed = np.ones((*shape, x.shape[1]), bool)
     if mask is not None:
+        mask = as_array(mask.bool()) if is_tensor(mask) and not mask.is_floating_point() else mask
         if (
             not isinstance(mask, jax.Array | np.ndarray)
             or mask.dtype.kind != "b"
@@ -79,6 +83,8 @@ def read_scores(W: Any, head: int) -> Scores:
         if K.shape[1] != Q.shape[1]:
             raise InputError("W", f"K of shape {K.shape} and Q of shape {Q.shape}", "as many columns in both")
         return Scores(K @ Q.T, False)
+    if is_torch_module(W):
+        return _of_layer(*_of_module(W), head)
     if hasattr(W, "query_proj") and hasattr(W, "key_proj"):
         return _of_layer(*_of_equinox(W), head)
     if is_nnx_module(W) and hasattr(W, "query") and hasattr(W, "key"):
@@ -103,6 +109,40 @@ def _of_flax(layer: Any) -> tuple[Any, Any, Any]:
     return keys, queries, None if layer.query.bias is None else layer.query.bias[...]
 
 
+def _of_module(layer: Any) -> tuple[Any, Any, Any]:
+    kind, config = type(layer).__name__, getattr(layer, "config", None)
+    parts = [
+        *inspect.signature(layer.forward).parameters,
+        *dict(layer.named_modules()),
+        *dict(layer.named_parameters()),
+    ]
+    if other := next((name for name in parts if any(word in name for word in _OTHER_SCORES)), None):
+        raise InputError("W", f"the layer {kind}, whose scores depend on {other}", "scores of the form xᵀWz")
+    counts = (getattr(owner, name, None) for owner in (layer, config) for name in ("num_heads", "num_attention_heads"))
+    heads, bias = next((count for count in counts if count), None), None
+    names = next((pair for pair in _PROJECTIONS if all(is_torch_module(getattr(layer, a, None)) for a in pair)), None)
+    if names is not None:
+        key, query = (getattr(layer, name) for name in names)
+        if any(type(part).__name__ != "Linear" or list(part.children()) for part in (key, query)):
+            raise InputError("W", f"the layer {kind}, with projections that are no plain Linear", "merged adapters")
+        keys, queries, bias = key.weight, query.weight, query.bias
+    elif hasattr(layer, "in_proj_weight"):
+        packed = layer.in_proj_weight
+        queries, keys = (layer.q_proj_weight, layer.k_proj_weight) if packed is None else packed.chunk(3)[:2]
+        bias = None if layer.in_proj_bias is None else layer.in_proj_bias.chunk(3)[0]
+    elif type(getattr(layer, "c_attn", None)).__name__ == "Conv1D" and not hasattr(layer, "q_attn"):
+        (queries, keys, _), bias = layer.c_attn.weight.T.chunk(3), layer.c_attn.bias.chunk(3)[0]
+    else:
+        keys = queries = None
+    if keys is None or queries is None or heads is None:
+        raise InputError("W", f"the layer {kind}, which has no projections of queries and keys", _EXPECTED)
+    width = len(queries) // heads
+    by_head = [as_array(a).astype(float).reshape(-1, width, a.shape[1]) for a in (keys, queries)]
+    factor = float(getattr(layer, "scaling", None) or width**-0.5) * width**0.5  # `_of_layer` divides by this root
+    keys = factor * np.repeat(by_head[0], heads // len(by_head[0]), axis=0)
+    return keys, by_head[1], None if bias is None else as_array(bias)
+
+
 def _of_layer(keys: Any, queries: Any, bias: Any, head: int) -> Scores:
     if head >= len(keys):
         raise InputError("head", head, f"a number below that of heads, {len(keys)}")
@@ -120,4 +160,4 @@ def _numbers(name: str, value: Any, expected: str, ndim: int | None = None) -> A
     if is_traced(value):
         raise InputError(name, "a traced value", "a concrete array: margins are computed on the host")
     with jax.enable_x64(True):  # or 64-bit numbers would be converted to 32
-        return np.asarray(as_floats(name, value, expected, ndim=ndim), float)
+        return np.asarray(as_floats(name, without_tensors(value), expected, ndim=ndim), float)

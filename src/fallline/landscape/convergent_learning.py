@@ -42,7 +42,15 @@ from jaxtyping import Float, Int
 
 from ..core import trees
 from ..core.errors import InputError, check_count, check_flag, check_nonnegative
-from .activations import Activations, Covariance, as_activations, covariance, joint_covariance, mutual_information
+from .activations import (
+    Activations,
+    Covariance,
+    as_activations,
+    channels_last,
+    covariance,
+    joint_covariance,
+    mutual_information,
+)
 from .matching import Matching, match_greedily, match_one_to_one
 from .shared_subspaces import SparsePrediction, UnitClusters, cluster_units, predict_units
 
@@ -197,6 +205,7 @@ def match_units(first: Any, second: Any, *, untrained: Any = None, signed: bool 
     **Arguments:**
     - `first`, `second`: activations of shape (examples, units), or (images, height, width, channels), where each
       position is a sample. The numbers of units may differ. Equinox has channels in front: `np.moveaxis(a, 1, -1)`.
+      PyTorch tensors are taken as they are: those of images as (images, channels, height, width).
     - `untrained`: a pair of such arrays, of the same networks before training: what is common without learning.
     - `signed`: False also matches units of opposite sign, for tanh and other odd activations.
 
@@ -208,6 +217,7 @@ def match_units(first: Any, second: Any, *, untrained: Any = None, signed: bool 
         if not isinstance(untrained, tuple | list) or len(untrained) != 2:
             raise InputError("untrained", trees.describe(untrained), "a pair of arrays, one for each network")
         before = match_units(*untrained, signed=signed)
+    first, second = channels_last(first), channels_last(second)
     layers = as_activations("first", first), as_activations("second", second)
     if np.shape(first)[:-1] != np.shape(second)[:-1]:
         raise InputError(

@@ -189,7 +189,9 @@ def attention_margin(
     **Arguments:**
     - `tokens`, `queries`, `mask`: as for `transformers_as_svm`; the inputs of the layer.
     - `W`: of shape (d, e), for scores xᵀWz; or a pair (K, Q) with W = KQᵀ; or a layer of a model: Equinox's
-      `MultiheadAttention` or Flax NNX's `MultiHeadAttention`. A bias of its queries is a last column of W.
+      `MultiheadAttention`, Flax NNX's `MultiHeadAttention`, `torch.nn.MultiheadAttention`, or the attention of a
+      Hugging Face model without rotary or relative positions, such as BERT and GPT-2. A bias of its queries is a last
+      column of W.
     - `head`: of a layer.
     - `norm`: "frobenius" or "nuclear". A layer is trained as a product KQᵀ, whose share tends to 1 in the nuclear norm;
       that takes seconds for hundreds of pairs of a query and a token, and minutes for thousands.

@@ -39,27 +39,31 @@ import numpy as np
 import optax
 from jaxtyping import Array, Complex, Float, Int, PyTree
 
-from ..core.errors import InputError, check_choice, check_count, check_counts, check_flag, check_positive
+from ..core.errors import InputError, check_choice, check_count, check_counts, check_flag, check_positive, warn
 from ..core.inputs import as_floats
+from ..core.models import as_tensor, is_tensor, is_torch_module, without_tensors
 
 __all__ = ["clip_conv_norm", "conv_singular_values", "project_conv_norm"]
 
 _SPATIAL = {"HWIO": (0, 1), "OIHW": (2, 3)}
+_WIDEST = 7  # kernels are rarely wider
 
 
 def conv_singular_values(
-    kernel: Float[Array, "h w a b"], input_shape: tuple[int, int], *, layout: str = "HWIO"
+    kernel: Float[Array, "h w a b"], input_shape: tuple[int, int], *, layout: str | None = None
 ) -> Float[Array, " n"]:
     """All n₁n₂ min(a, b) singular values, the largest first.
 
     **Arguments:**
-    - `kernel`: the layer's weights.
+    - `kernel`: the layer's weights, or a `torch.nn.Conv2d`.
     - `input_shape`: height and width of the maps that the layer sees, at least those of the kernel.
-    - `layout`: `"HWIO"`, as Flax and Keras keep kernels, or `"OIHW"`, as Equinox and PyTorch do.
+    - `layout`: `"HWIO"`, as Flax and Keras keep kernels, or `"OIHW"`, as Equinox and PyTorch do. By default
+      `"OIHW"` for a PyTorch tensor, and otherwise `"HWIO"`, with a warning if the shape suggests the other.
 
-    **Raises:** `InputError` for a kernel without four axes or larger than the maps.
+    **Raises:** `InputError` for a kernel without four axes or larger than the maps, and for a layer with stride,
+    dilation or groups.
     """
-    kernel = _in_front(kernel, input_shape, layout)
+    kernel = _in_front(*_with_layout(kernel, layout), input_shape)
     values = jnp.linalg.svd(_transform(kernel, input_shape), compute_uv=False)
     # Of a real kernel the frequencies v and n₂ − v have the same ones.
     width = input_shape[1]
@@ -75,9 +79,9 @@ def clip_conv_norm(
     rounds: int = 1,
     dykstra: bool = False,
     enforce: bool = False,
-    layout: str = "HWIO",
+    layout: str | None = None,
 ) -> Float[Array, "h w a b"]:
-    """A kernel of the same shape whose layer has a norm of about `bound`, or less.
+    """A kernel of the same shape whose layer has a norm of about `bound`, or less; a tensor for PyTorch.
 
     **Arguments:**
     - `kernel`, `input_shape`, `layout`: as for `conv_singular_values`.
@@ -91,7 +95,8 @@ def clip_conv_norm(
     check_count("rounds", rounds, 1)
     check_flag("dykstra", dykstra)
     check_flag("enforce", enforce)
-    given = _in_front(kernel, input_shape, layout)
+    kernel, layout = _with_layout(kernel, layout)
+    given = _in_front(kernel, layout, input_shape)
     height, width = given.shape[:2]
 
     def clip_and_cut(_: Any, carry: tuple[Array, Array]) -> tuple[Array, Array]:
@@ -105,8 +110,9 @@ def clip_conv_norm(
     nothing = jnp.zeros((*input_shape, *given.shape[2:]), given.dtype)
     clipped, _ = jax.lax.fori_loop(0, rounds, clip_and_cut, (given, nothing))
     if enforce:
-        clipped = clipped * jnp.minimum(1, bound / conv_singular_values(clipped, input_shape)[0])
-    return jnp.moveaxis(clipped, (0, 1), _SPATIAL[layout])
+        clipped = clipped * jnp.minimum(1, bound / conv_singular_values(clipped, input_shape, layout="HWIO")[0])
+    clipped = jnp.moveaxis(clipped, (0, 1), _SPATIAL[layout])
+    return as_tensor(clipped).to(kernel, copy=True) if is_tensor(kernel) else clipped
 
 
 class _Steps(NamedTuple):
@@ -135,7 +141,7 @@ def project_conv_norm(
     check_count("every", every, 1)
 
     def clipped(kernel: Any, path: Any = ()) -> Array:
-        usual = "OIHW" if jax.tree_util.keystr(path[-1:], simple=True) == "weight" else "HWIO"
+        usual = "OIHW" if jax.tree_util.keystr(path[-1:], simple=True).split(".")[-1] == "weight" else "HWIO"
         order = usual if layout is None else layout
         return clip_conv_norm(kernel, input_shape, bound, rounds=rounds, dykstra=dykstra, enforce=enforce, layout=order)
 
@@ -164,10 +170,25 @@ def _transform(kernel: Float[Array, "h w a b"], input_shape: tuple[int, int]) ->
     return jnp.fft.rfft2(kernel, s=input_shape, axes=(0, 1))
 
 
-def _in_front(kernel: Any, input_shape: Any, layout: str) -> Array:
+def _with_layout(kernel: Any, layout: str | None) -> tuple[Any, str]:
+    """The weights of a layer, and their layout."""
+    if is_torch_module(kernel):
+        plain = {"stride": (1, 1), "dilation": (1, 1), "groups": 1, "transposed": False}
+        if any(getattr(kernel, name, None) != usual for name, usual in plain.items()):
+            raise InputError("kernel", repr(kernel)[:120], "a Conv2d without stride, dilation or groups")
+        kernel = kernel.weight
+    if layout is not None:
+        return kernel, layout
+    shape = getattr(kernel, "shape", ())
+    if not is_tensor(kernel) and len(shape) == 4 and shape[2] == shape[3] <= _WIDEST < max(shape[:2]):
+        warn(f"a kernel of shape {shape} is read as {shape[0]} × {shape[1]} pixels; say layout='OIHW' or layout='HWIO'")
+    return kernel, "OIHW" if is_tensor(kernel) else "HWIO"
+
+
+def _in_front(kernel: Any, layout: str, input_shape: Any) -> Array:
     """The kernel with its spatial axes first; which channels come next changes no singular value."""
     check_choice("layout", layout, _SPATIAL)
-    kernel = as_floats("kernel", kernel, "a real array of four axes", ndim=4)
+    kernel = as_floats("kernel", without_tensors(kernel), "a real array of four axes", ndim=4)
     kernel = jnp.moveaxis(jnp.asarray(kernel), _SPATIAL[layout], (0, 1))
     check_counts("input_shape", input_shape, 1)
     if len(input_shape) != 2 or input_shape[0] < kernel.shape[0] or input_shape[1] < kernel.shape[1]:

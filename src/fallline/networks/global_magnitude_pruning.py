@@ -42,12 +42,13 @@ import numpy as np
 import optax
 from jaxtyping import Array, Bool, Float, Int, PyTree
 
-from ..core import inputs, trees
-from ..core.errors import InputError, check_choice, check_count, check_fraction, guard, is_traced
+from ..core import inputs, models, trees
+from ..core.errors import InputError, check_choice, check_count, check_fraction, is_traced
 from ..core.setup import check_key
 from ..core.tracing.marks import Operation, follow
 from ..parts.dense import as_network
 from ..parts.selection import largest_of_all
+from .torch_products import uses_in_module
 
 __all__ = ["PrunedLayer", "PrunedModel", "gradual_pruning", "masked", "prune"]
 
@@ -118,14 +119,14 @@ def prune(
     """Remove a share of a model's weights; biases stay.
 
     **Arguments:**
-    - `model`: an Equinox or Flax NNX model, or any pytree of arrays. Arrays with two axes or more are pruned, unless
-      they are named as biases.
+    - `model`: a `torch.nn.Module`, an Equinox or Flax NNX model, or any pytree of arrays. It is not changed. Arrays
+      with two axes or more are pruned, unless they are named as biases.
     - `sparsity`: κ, the share to remove, from 0 to below 1.
     - `method`: `"global"`, or a baseline: `"uniform"`, `"erk"`, `"random"`, `"snip"`, `"grasp"`.
     - `minimum`: the least number of weights that each layer keeps, if it has so many; for methods that choose among all
       layers.
     - `where`: from the path of such an array to whether it is pruned, such as `lambda name: "head" not in name`.
-    - `x`: an input, to count multiplications too.
+    - `x`: an input, to count multiplications too; for a module, a batch of one, or a mapping of keyword arguments.
     - `loss`: `loss(model) -> number`, which `"snip"` and `"grasp"` need.
     - `key`: of `jax.random`, or a seed, for `"random"`.
 
@@ -135,7 +136,7 @@ def prune(
     check_fraction("sparsity", sparsity)
     check_choice("method", method, _METHODS)
     check_count("minimum", minimum, 0)
-    point, rebuild = inputs.split(model, name="model")
+    point, rebuild = models.split(model)
     chosen = _chosen(point, where)
     if not chosen:
         raise InputError("where" if where else "model", "no weights to prune", "arrays with two axes or more")
@@ -145,15 +146,20 @@ def prune(
     if minimum and not pooled:
         raise InputError("minimum", minimum, "0: this method gives each layer its share")
     keep = _budget(chosen, sparsity, minimum)
-    scores = _scores(method, point, rebuild, chosen, loss, key)
+    scores = _scores(method, model, chosen, loss, key)
     if pooled:
         masks = _largest(scores, keep, minimum if minimum else None)
     else:
         shares = _erk(weights) if method == "erk" else np.ones(len(sizes))
         masks = [_largest([s], k, None)[0] for s, k in zip(scores, _counts(shares, sizes, keep), strict=True)]
     mask = _on(point, chosen, masks)
-    pruned = jax.tree.map(lambda a, m: jnp.where(m, a, 0), point, mask)
-    uses = None if x is None else _uses(rebuild, point, jnp.asarray(inputs.as_floats("x", x, "one input")))
+    if models.is_torch_module(model):  # in NumPy, which keeps 64 bits
+        pruned = {name: np.where(mask[name], a, 0) for name, (a, _) in chosen.items()}
+        counts = None if x is None else uses_in_module(model, x, chosen)
+        uses = counts and {name: np.broadcast_to(counts.get(name, 0.0), a.shape) for name, a in point.items()}
+    else:
+        pruned = jax.tree.map(lambda a, m: jnp.where(m, a, 0), point, mask)
+        uses = None if x is None else _uses(rebuild, point, _one_input(x))
     return PrunedModel(rebuild(pruned), mask, _census(chosen, masks, uses))
 
 
@@ -283,7 +289,7 @@ def _largest(scores: list[Float[Array, ...]], keep: Any, minimum: int | None) ->
     return jax.lax.while_loop(lambda carry: jnp.any(jnp.stack(is_short(carry[1]))), protect, (scores, masks))[1]
 
 
-def _scores(method: str, point: PyTree, rebuild: Any, chosen: Any, loss: Any, key: Any) -> list[Array]:
+def _scores(method: str, model: Any, chosen: Any, loss: Any, key: Any) -> list[Array]:
     """What each weight is judged by; the largest are kept."""
     weights = [leaf for leaf, _ in chosen.values()]
     if method == "random":
@@ -293,16 +299,14 @@ def _scores(method: str, point: PyTree, rebuild: Any, chosen: Any, loss: Any, ke
         return weights
     if not callable(loss):
         raise InputError("loss", repr(loss), f"a function loss(model) -> number, which {method!r} needs")
-    value = guard("loss", getattr(loss, "__name__", "a function"), lambda: jax.eval_shape(lambda: loss(rebuild(point))))
-    if getattr(value, "shape", None) != ():
-        raise InputError("loss", f"a function that returns {trees.describe(value)}", "one that returns a number")
-    slope = jax.grad(lambda p: loss(rebuild(p)))
-    if method == "snip":
-        found = jax.tree.map(lambda w, g: w * g, point, jax.jit(slope)(point))
-    else:
-        found = jax.jit(lambda p: jax.tree.map(lambda w, h: w * h, p, jax.jvp(slope, (p,), (slope(p),))[1]))(point)
-    leaves = jax.tree.leaves(found)
-    scores = [leaves[i] for _, i in chosen.values()]
+    own = models.adapt(model, lambda model, _: loss(model))
+    own.check(None, "loss")
+    if frozen := [name for name in chosen if name in own.frozen]:
+        raise InputError("model", f"{frozen[0]}, which is frozen", f"a gradient for {method!r}, or `where` without it")
+    slope = own.gradient(own.x, None, 0)[1]
+    found = np.asarray(slope if method == "snip" else own.product(own.x, slope, None, 0)) * own.flat(own.x)
+    places = {layer.name: layer.place for layer in own.layers}
+    scores: list[Any] = [found[places[name or "x"]].reshape(a.shape) for name, (a, _) in chosen.items()]
     if method == "grasp":  # they have a sign: the smallest becomes 0
         lowest = min(float(jnp.min(s)) for s in scores)
         scores = [s - lowest for s in scores]
@@ -331,6 +335,13 @@ def _counts(shares: np.ndarray, sizes: np.ndarray, keep: int) -> list[int]:
 # ---- what is left ----------------------------------------------------------------------------------
 
 
+def _one_input(x: Any) -> Array:
+    """Tokens stay whole numbers."""
+    if getattr(x, "size", 0) and np.issubdtype(getattr(x, "dtype", float), np.integer):
+        return jnp.asarray(x)
+    return jnp.asarray(inputs.as_floats("x", x, "one input"))
+
+
 def _uses(rebuild: Callable[[PyTree], Any], point: PyTree, x: Array) -> PyTree:
     """How often each weight is multiplied for one input: the derivative of the sum of all products with ones."""
 
@@ -343,7 +354,7 @@ def _uses(rebuild: Callable[[PyTree], Any], point: PyTree, x: Array) -> PyTree:
                 raise InputError("model", f"a network with the operation {name!r}", "no loops or branches, or no `x`")
             if name in ("dot_general", "conv_general_dilated", "mul") and None in marks:
                 factors = [jnp.ones_like(a) if mark else a for a, mark in zip(operands, marks, strict=True)]
-                sums.append(jnp.sum(operation.apply(factors)[0]))
+                sums.append(jnp.sum(operation.apply(factors)[0], dtype=float))
             return None, True
 
         follow(as_network(rebuild(point)), x, True, rule)

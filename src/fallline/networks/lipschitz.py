@@ -7,7 +7,10 @@ way: a layer multiplies it by its norm, an activation by its steepest slope, a s
 from __future__ import annotations
 
 import contextlib
+import dataclasses
+import functools
 import math
+from collections.abc import Callable
 from typing import Any
 
 import equinox as eqx
@@ -16,9 +19,11 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float
 
-from ..core.errors import InputError, check_counts
+from ..core.errors import InputError, check_counts, is_traced
+from ..core.models import is_torch_module
 from ..core.tracing.marks import Operation, follow
 from ..parts.dense import as_network
+from .activation_slopes import PROBES, steepest_slope
 from .conv_singular_values import conv_singular_values
 
 __all__ = ["lipschitz_bound"]
@@ -29,28 +34,50 @@ _SLOPES: dict[str, float] = {
     "logistic": 0.25,
     "erf": 2 / math.sqrt(math.pi),
 }
-_EXPECTED = "dense and convolutional layers, pooling, sums of branches, and activations such as ReLU and tanh"
+_ELEMENTWISE = {
+    *(
+        "add",
+        "sub",
+        "mul",
+        "div",
+        "neg",
+        "abs",
+        "max",
+        "min",
+        "integer_pow",
+        "square",
+        "select_n",
+        "convert_element_type",
+    ),
+    *("exp", "expm1", "log1p", "tanh", "logistic", "erf", "erfc", "ge", "gt", "le", "lt", "ne", "copy", "copy_p"),
+}
+_EXPECTED = (
+    "dense and convolutional layers, pooling, sums of branches, and the activations ReLU, leaky ReLU, ELU, GELU, SiLU, "
+    "softplus, tanh and sigmoid"
+)
 
 
 def lipschitz_bound(model: Any, input_shape: tuple[int, ...]) -> Float[Array, ""]:
     """A number L with ‖f(x) − f(y)‖₂ ≤ L ‖x − y‖₂ for all inputs.
 
-    **Arguments:** `model` — an Equinox or Flax NNX model that takes one input, or a list of `(weights, bias)` with
-    ReLUs between; `input_shape` — of that input. For a convolutional network height and width are enough.
+    **Arguments:** `model` — an Equinox or Flax NNX model that takes one input, a `torch.nn.Module`, which is taken in
+    evaluation mode, or a list of `(weights, bias)` with ReLUs between; `input_shape` — of one input. For a
+    convolutional network height and width are enough.
 
-    The bound of a convolution holds for zeros around the map, and for any stride. It has derivatives, so that it can be
-    a penalty. Products of norms are often far above the true constant.
+    The bound of a convolution holds for zeros around the map, and for any stride. In JAX it has derivatives, so that it
+    can be a penalty. Products of norms are often far above the true constant.
 
     **Raises:** `InputError` for a network with an operation that has no bound here; it is named, with its layer.
     """
     check_counts("input_shape", input_shape, 1)
     network = as_network(model)
-    return _bound(network, _whole_shape(network, tuple(input_shape)))
+    return _bound(network, jnp.zeros(_whole_shape(model, network, tuple(input_shape))))
 
 
-def _whole_shape(network: Any, given: tuple[int, ...]) -> tuple[int, ...]:
+def _whole_shape(model: Any, network: Any, given: tuple[int, ...]) -> tuple[int, ...]:
     """The given shape; for height and width alone, one that the network takes, with the channels of a convolution."""
-    kernels = [np.shape(a) for a in jax.tree.leaves(network) if np.ndim(a) == 4]
+    arrays = model.parameters() if is_torch_module(model) else jax.tree.leaves(network)
+    kernels = [tuple(a.shape) for a in arrays if getattr(a, "ndim", 0) == 4]
     if len(given) != 2 or not kernels:
         return given
     shapes = [shape for k in kernels for shape in ((k[1], *given), (*given, k[2]))]  # OIHW and HWIO
@@ -61,13 +88,73 @@ def _whole_shape(network: Any, given: tuple[int, ...]) -> tuple[int, ...]:
     raise InputError("input_shape", given, "height and width that the model takes, or the whole shape of an input")
 
 
+@dataclasses.dataclass(eq=False)
+class _Value:
+    """The Lipschitz `constant` of a value in the network, or the `refusal` of an operation that led to it.
+
+    `sources`: the values of which this one is an elementwise function, each with that function's values at `PROBES`.
+    """
+
+    constant: Any = None
+    refusal: InputError | None = None
+    sources: dict[_Value, Callable[[], Any]] = dataclasses.field(default_factory=dict)
+
+    def known(self) -> Any:
+        if self.refusal is not None:
+            raise self.refusal
+        return self.constant
+
+
 @eqx.filter_jit
-def _bound(network: Any, shape: tuple[int, ...]) -> Array:
-    _, constant = follow(network, jnp.zeros(shape), jnp.ones(()), _layer)
-    return jnp.zeros(()) if constant is None else jnp.asarray(constant)
+def _bound(network: Any, x: Array) -> Array:
+    with jax.ensure_compile_time_eval():  # so that the constants inside an activation are known
+        _, value = follow(network, x, _source(jnp.ones(())), _followed)
+    return jnp.zeros(()) if value is None else jnp.asarray(value.known())
 
 
-def _layer(operation: Operation, operands: list[Any], marks: list[Any]) -> tuple[None, Any]:
+def _source(constant: Any) -> _Value:
+    value = _Value(constant)
+    value.sources[value] = lambda: PROBES
+    return value
+
+
+def _followed(operation: Operation, operands: list[Any], marks: list[Any]) -> tuple[None, _Value]:
+    """`_layer`; where that has no bound for a step of an elementwise function, the function may be a known one."""
+    sources = _elementwise(operation, operands, marks)
+    try:
+        constant = _layer(operation, operands, [mark and mark.known() for mark in marks])
+    except InputError as refusal:
+        if not sources:
+            raise
+        slopes = ((source, steepest_slope(values())) for source, values in sources.items())
+        found = next((source.constant * slope for source, slope in slopes if slope is not None), None)
+        if found is None:
+            return None, _Value(None, refusal, sources)
+        constant = found
+    value = _source(constant)
+    value.sources |= sources
+    return None, value
+
+
+def _elementwise(operation: Operation, operands: list[Any], marks: list[Any]) -> dict[_Value, Callable[[], Any]]:
+    """The `sources` of an operation's result."""
+    if operation.name not in _ELEMENTWISE:
+        return {}
+    for a, mark in zip(operands, marks, strict=True):
+        if np.shape(a) != operation.result.shape if mark else is_traced(a) or np.any(np.asarray(a) != np.ravel(a)[0]):
+            return {}
+    varying = [mark for mark in marks if mark]
+
+    def values(source: _Value) -> Any:
+        both = zip(operands, marks, strict=True)
+        given = [m.sources[source]() if m else np.full(PROBES.shape, np.ravel(a)[0]) for a, m in both]
+        return operation.apply([np.asarray(b, jnp.result_type(a)) for a, b in zip(operands, given, strict=True)])[0]
+
+    shared = (source for source in varying[0].sources if all(source in mark.sources for mark in varying))
+    return {source: functools.cache(functools.partial(values, source)) for source in shared}
+
+
+def _layer(operation: Operation, operands: list[Any], marks: list[Any]) -> Any:
     """The constant of what an operation returns, from those of its operands."""
     name, params = operation.name, operation.params
     result = operation.result
@@ -103,7 +190,7 @@ def _layer(operation: Operation, operands: list[Any], marks: list[Any]) -> tuple
         factor = _SLOPES[name]
     else:
         raise InputError("model", f"a network with the operation {name!r}", _EXPECTED)
-    return None, total * factor
+    return total * factor
 
 
 def _dense_norm(dimensions: Any, weights: Array, *, first: bool) -> Array:

@@ -9,6 +9,7 @@ to Adversarial Attacks*, ICLR 2018 (arXiv 1706.06083), Section 3; the bounds are
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import math
 from collections.abc import Callable
@@ -23,6 +24,10 @@ from jaxtyping import Array, Bool, Float
 
 from ..core import inputs, trees
 from ..core.errors import InputError, check_choice, check_count, check_flag, in_one_line
+from ..core.models import is_torch_module, without_tensors
+from ..core.models.tensors import as_tensor, first_tensor
+from ..core.models.torch_function import as_jax_function
+from ..core.models.torch_state import module_kept, random_state_kept
 from ..core.setup import check_key
 from ..parts.attack import worst_inputs
 from ..parts.dense import as_network, model_named
@@ -82,7 +87,8 @@ def robust_accuracy(
 
     **Arguments:**
     - `model`: an Equinox or Flax NNX model, or another function of JAX, from an input to a score for each class; or a
-      list of `(weights, bias)` with ReLUs between. It is right where the score of `y` is above all others.
+      list of `(weights, bias)` with ReLUs between. It is right where the score of `y` is above all others. A
+      `torch.nn.Module` is attacked in evaluation mode, with its own autograd.
     - `X`, `y`: inputs, one in each row, and their labels 0, 1, 2, …
     - `radii`: one or several, in the norm `p`, 2 or infinity.
     - `steps`: of each attack; `restarts`: how many start at random points. With 0 one starts at the input.
@@ -105,14 +111,9 @@ def robust_accuracy(
     radii = np.atleast_1d(np.asarray(inputs.as_floats("radii", given, expected)))
     if radii.ndim > 1 or radii.min() < 0:
         raise InputError("radii", trees.describe(radii) if radii.ndim > 1 else radii.min(), expected)
-    x = np.asarray(inputs.as_floats("X", X, "inputs, one in each row"))
+    x = np.asarray(inputs.as_floats("X", without_tensors(X), "inputs, one in each row"))
     if not x.ndim:
         raise InputError("X", trees.describe(x), "inputs, one in each row")
-    scores, classes = _on_rows("model", model, x)
-    other, known = (None, classes) if source is None else _on_rows("source", source, x)
-    if known != classes:
-        raise InputError("source", f"a model of {known} classes", f"one of {classes}, as `model`")
-    truth = _labels(y, len(x), classes)
 
     def attack(rows: np.ndarray, radius: float, steps: int, restarts: int) -> tuple[np.ndarray, np.ndarray]:
         """Which rows an attack breaks, and which it leaves where they are."""
@@ -128,17 +129,24 @@ def robust_accuracy(
             still[some] = np.all((np.asarray(found) == x[some]).reshape(size, -1), axis=1)
         return broken, still
 
-    right = ~attack(np.arange(len(x)), 0.0, 1, 1)[0]
-    tried = [attack(np.flatnonzero(right), float(radius), steps, restarts) for radius in radii]
+    with contextlib.ExitStack() as modules:
+        scores, classes = _on_rows("model", model, x, modules)
+        other, known = (None, classes) if source is None else _on_rows("source", source, x, modules)
+        if known != classes:
+            raise InputError("source", f"a model of {known} classes", f"one of {classes}, as `model`")
+        truth = _labels(without_tensors(y), len(x), classes)
+        right = ~attack(np.arange(len(x)), 0.0, 1, 1)[0]
+        tried = [attack(np.flatnonzero(right), float(radius), steps, restarts) for radius in radii]
     # What holds in a ball holds in smaller ones.
     reaches = radii[:, None] >= radii
     kept = right & ~(reaches @ np.stack([broken for broken, _ in tried]))
     proved, reason = np.zeros_like(kept), "" if prove else "the bounds were left out"
     if prove:
+        readable = Partial(_each, as_network(model)) if is_torch_module(model) else scores
         limits = [np.asarray(bound, x.dtype) for bound in box or (-math.inf, math.inf)]
         try:
             proved = np.stack(
-                [_prove(scores, x, truth, r, limits, rows, p) for r, rows in zip(radii[:, None], kept, strict=True)]
+                [_prove(readable, x, truth, r, limits, rows, p) for r, rows in zip(radii[:, None], kept, strict=True)]
             )
         except InputError as error:
             reason = str(error)
@@ -148,9 +156,11 @@ def robust_accuracy(
     return RobustAccuracy(radii, float(np.mean(right)), *shares, reason=reason)
 
 
-def _on_rows(argument: str, model: Any, x: np.ndarray) -> tuple[Partial, int]:
+def _on_rows(argument: str, model: Any, x: np.ndarray, modules: contextlib.ExitStack) -> tuple[Partial, int]:
     """The scores as a function of many inputs, whether the model takes one or many, and the number of classes."""
     expected = "a model from an input to a score for each class, at least two"
+    if is_torch_module(model):
+        return _of_module(argument, model, x, modules, expected)
     with model_named(argument):
         model = as_network(model)
     reasons: list[str] = []
@@ -166,6 +176,25 @@ def _on_rows(argument: str, model: Any, x: np.ndarray) -> tuple[Partial, int]:
             return scores, shape[1]
         reasons.append(f"returns {trees.describe(made)} for {len(x)} inputs")
     raise InputError(argument, f"{type(model).__name__}, which {reasons[0]}", expected)
+
+
+def _of_module(
+    argument: str, module: Any, x: np.ndarray, modules: contextlib.ExitStack, expected: str
+) -> tuple[Partial, int]:
+    """`_on_rows` for PyTorch. The function is valid until `modules` is closed."""
+    modules.enter_context(module_kept(module, evaluation=True))
+    modules.enter_context(random_state_kept())
+    like = as_tensor(x[:2].copy())
+    like = like.to(next((p for p in module.parameters() if p.is_floating_point()), like))
+    try:
+        shape = tuple(first_tensor(module(like)).shape)
+    except Exception as error:
+        raise InputError(
+            argument, f"{type(module).__name__}, which fails with {in_one_line(error)}", expected
+        ) from error
+    if len(shape) != 2 or shape[0] != len(like) or shape[1] < 2:
+        raise InputError(argument, f"{type(module).__name__}, which returns {shape} for {len(like)} inputs", expected)
+    return modules.enter_context(as_jax_function(lambda x: first_tensor(module(x)), like, shape[1:])), shape[1]
 
 
 def _each(model: Any, x: Array) -> Array:

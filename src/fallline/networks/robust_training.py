@@ -46,6 +46,10 @@ from jaxtyping import Array
 from ..core import trees
 from ..core.errors import InputError, check_nonnegative, is_traced
 from ..core.inputs import is_nnx_module, split
+from ..core.models import as_array, as_tensor, is_tensor, is_torch_module, without_tensors
+from ..core.models.tensors import arrays_in, map_arrays
+from ..core.models.torch_function import as_jax_function
+from ..core.models.torch_state import module_kept
 from ..parts.attack import worst_inputs
 
 __all__ = ["adversarial"]
@@ -65,7 +69,8 @@ def adversarial(
     **Arguments:**
     - `loss`: `loss(model, x, y)` or `loss(model, (x, y))`, with further arguments if need be. The inputs come first. It
       returns a mean over the rows or one number for each, and other results after it. A row may not depend on others.
-      A Flax model is attacked in evaluation mode, and trained in the mode that it has.
+      A Flax model or a PyTorch module is attacked in evaluation mode, and trained in the mode that it has. For a module
+      the inputs are the first floating tensor, and of a mean the worst batch on the way counts, not each row's worst.
     - `radius`: ε, by how much inputs may change in the norm `p`, 2 or infinity; `steps`: of the attack, each of which
       costs a gradient. One step is the fast gradient sign method.
     - `box`: the least and the largest allowed input. Inputs outside are refused, or have the loss NaN inside `jit`.
@@ -82,19 +87,49 @@ def adversarial(
     # The attack refuses other arguments: now, not in the middle of a training.
     jax.eval_shape(lambda x: worst_inputs(jnp.ravel, x, radius, p, steps=steps, key=key), jnp.zeros((1, 1)))
 
+    attack = functools.partial(worst_inputs, radius=radius, p=p, steps=steps, box=without_tensors(box), key=key)
+
     @functools.wraps(loss)
     def robust(model: Any, *batch: Any, **options: Any) -> Any:
+        if is_torch_module(model):
+            batch, options = _attacked(attack, loss, model, (batch, options))
+            return loss(model, *batch, **options)
         (x, *others), form = jax.tree.flatten((batch, options))
         if not trees.is_floating(x) or not np.ndim(x):
             raise InputError("x", trees.describe(x), "floating inputs, one in each row, before all other data")
         losses = Partial(_losses, loss, form, _in_evaluation(model), others)
-        worst, _ = worst_inputs(losses, x, radius, p, steps=steps, box=box, key=key)
+        worst, _ = attack(losses, x)
         if box is not None and is_traced(x):
             worst = jnp.where((x >= box[0]) & (x <= box[1]), worst, jnp.nan)
         batch, options = jax.tree.unflatten(form, (worst, *others))
         return loss(model, *batch, **options)
 
     return robust
+
+
+def _attacked(attack: Callable[..., Any], loss: Callable[..., Any], module: Any, given: Any) -> Any:
+    """The arguments of a PyTorch loss, with the worst inputs that were found."""
+    floating = ((path, a) for path, a in arrays_in(given).items() if is_tensor(a) and a.is_floating_point() and a.ndim)
+    place, x = next(floating, ("", None))
+    if x is None:
+        raise InputError("x", "no floating tensor", "floating inputs, one in each row; for text, the embeddings")
+
+    def replaced(z: Any) -> Any:
+        return map_arrays(lambda path, a: z if path == place else a, given)
+
+    def losses(z: Any) -> Any:
+        batch, options = replaced(z)
+        made = loss(module, *batch, **options)
+        made = made[0] if isinstance(made, tuple) else made
+        if not is_tensor(made) or made.shape not in ((), z.shape[:1]):
+            raise InputError("loss", trees.describe(made), "a mean over the rows, or one number for each")
+        return made.expand(len(z))
+
+    start = as_array(x)
+    precision = jax.enable_x64(start.dtype == np.float64)
+    with module_kept(module, evaluation=True), precision, as_jax_function(losses, x, ()) as function:
+        worst = np.array(attack(function, start)[0])
+    return replaced(x + (as_tensor(worst).to(x) - x.detach()) if x.requires_grad else as_tensor(worst).to(x))
 
 
 def _in_evaluation(model: Any) -> Any:

@@ -16,6 +16,9 @@ from jaxtyping import Array, Float
 from ..core import trees
 from ..core.errors import InputError
 from ..core.inputs import as_floats, check_finite, is_nnx_module, split
+from ..core.models import is_torch_module
+from ..core.models import split as split_model
+from ..core.models.torch_translation import TranslatedModule
 
 __all__ = ["ACTIVATIONS", "DenseNetwork", "affine", "as_network", "dense_network", "model_named"]
 
@@ -90,13 +93,17 @@ def dense_network(layers: Sequence[tuple[Any, ...]]) -> DenseNetwork:
 
 
 def as_network(model: Any) -> Any:
-    """The model, where a list of `(weights, bias)` becomes a network with ReLUs between the layers.
+    """The model, where a list of `(weights, bias)` becomes a network with ReLUs between the layers, and a PyTorch
+    module its translation to JAX.
 
     **Raises:** `InputError` for what cannot be called, for weights that are not finite, for a Flax model in training
     mode, and as `dense_network`.
     """
     if isinstance(model, list | tuple):
         return dense_network(model)
+    if is_torch_module(model):
+        split_model(model)  # refuses weights that are not finite
+        return TranslatedModule(model)
     if not callable(model):
         raise InputError("model", trees.describe(model), "a model that can be called, or a list of (weights, bias)")
     check_finite("model", model)

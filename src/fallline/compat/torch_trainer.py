@@ -1,0 +1,66 @@
+"""`Monitor` as a callback of the Hugging Face `Trainer`. Import it from `fallline.compat.torch`."""
+
+from __future__ import annotations
+
+import copy
+import importlib
+import math
+from typing import Any
+
+from ..core.errors import InputError
+from ..diagnosis.monitor import Monitor
+
+__all__ = ["MonitorCallback"]
+
+try:
+    transformers: Any = importlib.import_module("transformers")
+except ImportError as error:
+    raise ImportError("MonitorCallback needs the Hugging Face Trainer: pip install transformers accelerate") from error
+TrainerCallback: Any = transformers.TrainerCallback
+
+
+class MonitorCallback(TrainerCallback):
+    """Watch a `Trainer`: `trainer.add_callback(MonitorCallback(trainer))`.
+
+    It measures on the trainer's own batches, with its loss and its optimizer, and leaves the training as it would have
+    been. Each measurement goes through `trainer.log`, and so to `state.log_history` and all integrations, as
+    `monitor/loss`, `monitor/noise`, `monitor/curvature` and `monitor/edge`. `Monitor` explains these numbers. With
+    gradient accumulation they are of one micro-batch; with several processes, of the first process.
+
+    **Arguments:** `trainer`; `share` — the largest part of the training's time that is spent on measuring.
+
+    **Raises:** `InputError` for anything but a trainer; and as `Monitor` does, at the first measurement.
+    """
+
+    def __init__(self, trainer: Any, *, share: float = 0.01):
+        if not isinstance(trainer, transformers.Trainer):
+            raise InputError("trainer", type(trainer).__name__, "a transformers.Trainer")
+        self._trainer, self._share, self._batch = trainer, share, None
+        self.monitor = Monitor(self._loss, share=share)
+        step = trainer.training_step
+
+        def training_step(model: Any, inputs: Any, *args: Any, **options: Any) -> Any:
+            self._batch = copy.copy(inputs)  # callbacks are not shown the batch, and the loss may pop its labels
+            return step(model, inputs, *args, **options)
+
+        trainer.training_step = training_step
+
+    def _loss(self, model: Any, batch: Any) -> Any:
+        with self._trainer.compute_loss_context_manager():
+            return self._trainer.compute_loss(model, self._trainer._prepare_inputs(batch))
+
+    def _log(self, row: dict[str, float]) -> None:
+        trainer = self._trainer
+        numbers = {name: a for name, a in row.items() if name not in ("step", "seconds") and math.isfinite(a)}
+        was_due = trainer.control.should_log  # logging clears this, and the trainer would skip its own entry
+        trainer.log({f"monitor/{name}": number for name, number in numbers.items()})
+        trainer.control.should_log = was_due
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Begin anew, at the step from which the training resumes."""
+        self.monitor = Monitor(self._loss, share=self._share, log=self._log, steps=state.global_step)
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Measure, if that is due."""
+        if state.is_world_process_zero and self._batch is not None:
+            self.monitor(self._trainer.model, self._trainer.optimizer, self._batch)

@@ -1,0 +1,98 @@
+"""`Model`: a network and its loss, whichever library it comes from."""
+
+from __future__ import annotations
+
+import abc
+import contextlib
+import math
+from collections.abc import Callable, Generator
+from typing import Any, NamedTuple
+
+import numpy as np
+from jaxtyping import PyTree
+
+__all__ = ["Layer", "Model", "Vector", "is_weight"]
+
+Vector = Any
+"""All parameters' entries in the order of `Model.layers`: a NumPy or JAX array of shape (n,), of at least 32 bits."""
+
+
+class Layer(NamedTuple):
+    """One array of parameters: its name, its place in flat vectors, its shape, and the axis that counts its units.
+
+    `role` is "embedding" or "normalization" where the array is known to belong to such a layer.
+    """
+
+    name: str
+    place: slice
+    shape: tuple[int, ...]
+    units: int
+    role: str = ""
+
+    @property
+    def fan_in(self) -> int:
+        """The number of inputs of a unit; the width of an embedding."""
+        if self.role == "embedding":
+            return self.shape[-1]
+        return math.prod(self.shape) // self.shape[self.units] if self.shape else 1
+
+
+def is_weight(name: str, shape: tuple[int, ...]) -> bool:
+    """Whether an array connects units with their inputs. The bias of a convolution may have several axes too."""
+    return len(shape) > 1 and not name.endswith("bias")
+
+
+class Model(abc.ABC):
+    """The loss of a network as a function of its parameters and a batch. The user's model is never changed.
+
+    `x` is the present point; only the model's own methods look inside a point. `layers` describes the parameters,
+    `size` counts them, `dtype` is that of vectors, and `frozen` names parameters that are not trained. Buffers, such as
+    batch statistics, keep their present values. Calls with the same `seed` draw the same dropout masks.
+    """
+
+    x: PyTree
+    layers: tuple[Layer, ...]
+    size: int
+    dtype: np.dtype
+    frozen: tuple[str, ...] = ()
+
+    @abc.abstractmethod
+    def kept(self, batch: Any, name: str) -> Any:
+        """A batch from the user's loader in the form in which it is stored; `name` is for messages."""
+
+    @abc.abstractmethod
+    def check(self, batch: Any, name: str) -> None:
+        """Raise `InputError` if the loss fails on a batch or is no real scalar."""
+
+    @abc.abstractmethod
+    def loss(self, x: PyTree, batch: Any, seed: int) -> Any:
+        """The value of the loss."""
+
+    @abc.abstractmethod
+    def gradient(self, x: PyTree, batch: Any, seed: int) -> tuple[Any, Vector]:
+        """Value and gradient."""
+
+    @abc.abstractmethod
+    def product(self, x: PyTree, v: Vector, batch: Any, seed: int) -> Vector:
+        """The Hessian times `v`."""
+
+    @contextlib.contextmanager
+    def hessian(self, x: PyTree, batch: Any, seed: int) -> Generator[Callable[[Vector], Vector]]:
+        """`product` at one point and batch, for many vectors."""
+        yield lambda v: self.product(x, v, batch, seed)
+
+    @abc.abstractmethod
+    def flat(self, x: PyTree) -> np.ndarray:
+        """A point as a vector on the host, which must not be written to."""
+
+    @abc.abstractmethod
+    def point(self, flat: Vector) -> PyTree:
+        """The inverse of `flat`."""
+
+    @abc.abstractmethod
+    def moved(self, x: PyTree, change: Vector) -> PyTree:
+        """x + change."""
+
+    def random_state_kept(self, loader: Any) -> contextlib.AbstractContextManager[Any]:
+        """A context for reading a loader, after which its shuffling goes on as if it had not been read."""
+        return contextlib.nullcontext()

@@ -1,0 +1,164 @@
+"""The adapter for JAX: Equinox and Flax NNX models, and plain pytrees. Points are pytrees of the parameters."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable
+from typing import Any
+
+import equinox as eqx
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jaxtyping import Array, PyTree
+
+from .. import inputs, trees
+from ..errors import InputError, in_one_line
+from ..problem import Objective
+from ..setup import check_key
+from .model import Layer, Model, Vector
+from .tensors import without_tensors
+
+__all__ = ["PytreeModel"]
+
+_EXPECTED = (
+    "a function of the model and a batch; where the model is in training mode (dropout), of a key too: or else call "
+    "`model.eval()` or `equinox.nn.inference_mode(model)`"
+)
+
+
+class PytreeModel(Model):
+    """A JAX model. Its loss and derivatives are compiled once for each shape of batch."""
+
+    def __init__(self, model: PyTree, loss: Callable[..., Any], key: Any):
+        self._loss, self._takes_key = loss, _takes_key(loss)
+        self.x, self._rebuild = inputs.split(model, name="model", training=self._takes_key)
+        self._whole = functools.partial(_call, loss, self._rebuild)  # one object, so that it is compiled once
+        self.size, self.dtype = trees.flat_size(self.x), np.dtype(trees.real_dtype(self.x))
+        self.layers = _layers(self.x, model)
+        self._root, self._keys, self._checked = check_key(key, "the loss"), {}, set[Any]()
+
+    def _arguments(self, batch: Any, seed: int) -> tuple[Any, Any]:
+        if self._takes_key and seed not in self._keys:
+            self._keys[seed] = jax.random.fold_in(self._root, seed)
+        return batch, self._keys.get(seed)
+
+    def kept(self, batch: Any, name: str) -> Any:
+        batch = inputs.as_arrays(without_tensors(batch))
+        batch = jax.tree.map(lambda a: np.array(a) if eqx.is_array(a) and not trees.is_key(a) else a, batch)
+        inputs.check_finite(name, batch)
+        return batch
+
+    def check(self, batch: Any, name: str) -> None:
+        if (signature := trees.signature(batch)) in self._checked:
+            return
+        label = getattr(self._loss, "__name__", "the loss")
+        try:
+            found = eqx.filter_eval_shape(self._whole, self.x, *self._arguments(batch, 0))
+        except Exception as error:
+            if self._checked:
+                shapes = ", ".join(map(trees.describe, jax.tree.leaves(batch)))
+                got = f"{shapes}, for which the loss fails with {in_one_line(error)}"
+                raise InputError(name, got, "a batch that the loss takes, as it does the first") from error
+            raise InputError("loss", f"{label}, which fails with {in_one_line(error)}", _EXPECTED) from error
+        if getattr(found, "shape", None) != () or not jnp.issubdtype(found.dtype, jnp.floating):
+            raise InputError("loss", f"{jax.tree.map(trees.describe, found)} from {label}", "a real scalar: the mean")
+        self._checked.add(signature)
+
+    def loss(self, x: PyTree, batch: Any, seed: int) -> Array:
+        return _value(self._loss, self._rebuild, x, *self._arguments(batch, seed))
+
+    def gradient(self, x: PyTree, batch: Any, seed: int) -> tuple[Array, Array]:
+        return _gradient(self._loss, self._rebuild, x, *self._arguments(batch, seed))
+
+    def product(self, x: PyTree, v: Vector, batch: Any, seed: int) -> Array:
+        return _product(self._loss, self._rebuild, x, v, *self._arguments(batch, seed))
+
+    def flat(self, x: PyTree) -> np.ndarray:
+        return np.asarray(_flat(x))
+
+    def point(self, flat: Vector) -> PyTree:
+        return _like(flat, self.x)
+
+    def moved(self, x: PyTree, change: Vector) -> PyTree:
+        return _moved(x, change)
+
+    def objective(self, batch: Any, seed: int) -> Objective:
+        """The loss on one batch as a problem, whose program can be read."""
+        return Objective(self._whole, self._arguments(batch, seed))
+
+
+def _takes_key(loss: Callable[..., Any]) -> bool:
+    """Whether the loss has a third argument, which is no option with a value of its own."""
+    try:
+        given = inspect.signature(loss).bind(None, None, None)
+    except TypeError:
+        return False
+    except ValueError:  # a function without a signature
+        return True
+    third = given.signature.parameters[list(given.arguments)[-1]]
+    return third.default is None or third.default is third.empty
+
+
+def _name(path: Any) -> str:
+    return jax.tree_util.keystr(path, simple=True, separator=".").removesuffix(".value")
+
+
+def _layers(x: PyTree, model: PyTree) -> tuple[Layer, ...]:
+    """Equinox's layers have their units along the first axis of the weights; others, such as x @ W, along the last."""
+
+    def nodes(kind: type) -> list[str]:
+        found = jax.tree_util.tree_leaves_with_path(model, is_leaf=lambda node: isinstance(node, kind))
+        return [_name(path) for path, node in found if isinstance(node, kind)]
+
+    units, tables = 0 if nodes(eqx.Module) else -1, {f"{name}.weight" for name in nodes(eqx.nn.Embedding)}
+    found, at = [], 0
+    for path, leaf in jax.tree_util.tree_leaves_with_path(x):
+        name = _name(path) or "x"
+        role = "embedding" if name in tables or name.endswith("embedding") and np.ndim(leaf) == 2 else ""
+        found.append(Layer(name, slice(at, at + leaf.size), np.shape(leaf), units, role))
+        at += leaf.size
+    return tuple(found)
+
+
+def _call(loss: Any, rebuild: Any, x: PyTree, batch: Any, key: Any) -> Array:
+    if key is None:
+        return loss(rebuild(x), batch)
+    # A Flax model carries its random keys; they follow the batch's own.
+    rebuild = jax.tree.map(lambda a: jax.random.fold_in(key, 0) if _is_key(a) else a, rebuild)
+    return loss(rebuild(x), batch, key)
+
+
+def _is_key(leaf: Any) -> bool:
+    return hasattr(leaf, "dtype") and trees.is_key(leaf)
+
+
+@eqx.filter_jit
+def _value(loss: Any, rebuild: Any, x: PyTree, batch: Any, key: Any) -> Array:
+    return _call(loss, rebuild, x, batch, key)
+
+
+@eqx.filter_jit
+def _gradient(loss: Any, rebuild: Any, x: PyTree, batch: Any, key: Any) -> tuple[Array, Array]:
+    value, gradient = jax.value_and_grad(lambda x: _call(loss, rebuild, x, batch, key))(x)
+    return value, _flat_slope(gradient)
+
+
+@eqx.filter_jit
+def _product(loss: Any, rebuild: Any, x: PyTree, v: Array, batch: Any, key: Any) -> Array:
+    slope = jax.grad(lambda x: _call(loss, rebuild, x, batch, key))
+    return _flat_slope(jax.jvp(slope, (x,), (trees.unflatten(v, x),))[1])
+
+
+def _flat_slope(gradient: PyTree) -> Array:
+    """JAX's gradient for complex parameters is the conjugate of the direction of ascent."""
+    return trees.flatten(jax.tree.map(jnp.conj, gradient))
+
+
+_flat, _like = jax.jit(trees.flatten), jax.jit(trees.unflatten)
+
+
+@jax.jit
+def _moved(x: PyTree, change: Array) -> PyTree:
+    return jax.tree.map(jnp.add, x, trees.unflatten(change, x))

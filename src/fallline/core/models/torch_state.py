@@ -1,0 +1,97 @@
+"""Run a user's PyTorch module, and leave the module and the random generators as they were."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import sys
+from collections.abc import Callable, Generator, Iterable
+from typing import Any
+
+import numpy as np
+
+from .tensors import pytorch
+
+__all__ = ["module_kept", "random_state_kept"]
+
+_NUMPY: Any = np.random  # the global generator, which some models and many data sets draw from
+
+
+@contextlib.contextmanager
+def _restoring(restore: Callable[[], None]) -> Generator[None]:
+    try:
+        yield
+    finally:
+        try:
+            restore()
+        except KeyboardInterrupt:
+            restore()
+            raise
+
+
+@contextlib.contextmanager
+def module_kept(module: Any, *, evaluation: bool = False) -> Generator[None]:
+    """Inside, the module has copies of its buffers and no gradients, and its parameters may be given other `data`.
+
+    Afterwards parameters, gradients, buffers, modes and plain attributes are the same objects as before. Autograd is on
+    and compiled modules run eagerly, since they have no second derivative. `evaluation` turns training mode off.
+    """
+    torch = pytorch()
+    parts = list(module.modules())
+    tables = [(table, dict(table)) for part in parts for table in (vars(part), part._buffers)]
+    parameters = [(p, p.data, p.grad) for p in module.parameters()]
+
+    def restore() -> None:
+        for table, before in tables:
+            for name in table.keys() - before.keys():
+                del table[name]
+            table.update(before)
+        for p, data, gradient in parameters:
+            p.data, p.grad = data, gradient
+        torch.clear_autocast_cache()
+
+    eager = torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else contextlib.nullcontext()
+    with eager, torch.inference_mode(False), torch.enable_grad(), _restoring(restore):
+        copies: dict[int, Any] = {}
+        for part in parts:
+            for name, buffer in part._buffers.items():
+                if buffer is not None:
+                    part._buffers[name] = copies.setdefault(id(buffer), buffer.clone())
+        for p, _, _ in parameters:
+            p.grad = None
+        if evaluation:
+            module.eval()
+        torch.clear_autocast_cache()  # it holds casts of the weights as they were
+        yield
+
+
+@contextlib.contextmanager
+def random_state_kept(
+    seed: int | None = None, devices: Iterable[Any] = (), others: Iterable[Any] = ()
+) -> Generator[None]:
+    """Afterwards the global generators of PyTorch, NumPy and Python go on as if nothing had been drawn.
+
+    With a `seed` they all start from it. `devices` are the accelerators in use; `others`, further `torch.Generator`s.
+    """
+    torch = pytorch()
+    generators = [(g, g.get_state()) for g in (torch.default_generator, *others)]
+    accelerators = [(torch.get_device_module(device), device) for device in devices if device.type != "cpu"]
+    states = [library.get_rng_state(device) for library, device in accelerators]
+    of_python, of_numpy = random.getstate(), _NUMPY.get_state(legacy=False)
+
+    def restore() -> None:
+        for generator, state in generators:
+            generator.set_state(state)
+        for (library, device), state in zip(accelerators, states, strict=True):
+            library.set_rng_state(state, device)
+        random.setstate(of_python)
+        _NUMPY.set_state(of_numpy)
+
+    with _restoring(restore):
+        if seed is not None:
+            torch.default_generator.manual_seed(seed)
+            for library, device in accelerators:
+                library.set_rng_state(torch.Generator(device).manual_seed(seed).get_state(), device)
+            random.seed(seed)
+            _NUMPY.seed(seed % 2**32)
+        yield

@@ -1,0 +1,166 @@
+"""What `diagnose` measures of the Hessian: the ends of its spectrum, its trace, and the same for single layers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from ..core.models import Layer
+from ..core.models.model import Vector
+from .extreme_eigenvalues import Extremes, extreme_eigenvalues
+from .measurements import Estimate, estimate, losses
+from .training import Training
+
+__all__ = ["curvature", "kinks", "layer_ends", "layer_traces", "lower_along", "preconditioned", "top_of"]
+
+LAYER_STEPS = 12  # of Lanczos' method, for each layer
+
+
+def _signs(training: Training, seed: int) -> np.ndarray:
+    """From NumPy, since JAX compiles its generator for each size."""
+    bits = np.unpackbits(np.frombuffer(np.random.default_rng(seed).bytes(training.size // 8 + 1), np.uint8))
+    return np.subtract(2 * bits[: training.size], 1, dtype=training.dtype)
+
+
+def _start(training: Training, batch: int, root: Vector | None) -> np.ndarray:
+    """A random vector plus the gradient, which lies mostly in the top eigenspace and so saves steps."""
+    start = np.random.default_rng(0).standard_normal(training.size, np.float32).astype(training.dtype, copy=False)
+    slope = np.asarray(training.gradient(training.x, batch)[1])
+    if root is not None:
+        slope = slope * np.asarray(root)
+        start *= np.asarray(root) > 0
+    with np.errstate(over="ignore"):
+        if 0 < (norm := float(np.linalg.norm(slope))) < np.inf:
+            start += float(np.linalg.norm(start)) / (2 * norm) * slope
+    return start
+
+
+def top_of(
+    training: Training,
+    batches: Sequence[int],
+    root: Vector | None = None,
+    *,
+    largest: int = 1,
+    smallest: int = 0,
+    tolerance: float,
+    most: int,
+    vectors: bool = False,
+) -> Extremes:
+    """`extreme_eigenvalues` of the Hessian H on some batches, or of diag(root) H diag(root)."""
+    starts = [_start(training, batches[0], root)]  # handed over without a reference, so that it can be freed
+    with training.hessian(batches) as product:
+
+        def scaled(v: Vector) -> Vector:
+            image = product(np.asarray(v) * root)
+            image *= root
+            return image
+
+        return extreme_eigenvalues(
+            product if root is None else scaled,
+            starts.pop(),
+            largest=largest,
+            smallest=smallest,
+            tolerance=tolerance,
+            most=most,
+            vectors=vectors,
+        )
+
+
+def curvature(
+    training: Training, batches: Sequence[int], held_out: Sequence[int], count: int
+) -> tuple[Extremes, Estimate, Estimate]:
+    """The ends of the spectrum on some batches, and the largest and the smallest curvature.
+
+    With the extreme directions these are measured on other batches, which is not biased. Without, they are the
+    eigenvalues with the bounds of their errors.
+    """
+    is_fine = training.effort.directions
+    tolerance, most = (0.02, 60) if is_fine else (0.05, 15 + 5 * count)
+    found = top_of(training, batches, largest=count, smallest=1, tolerance=tolerance, most=most, vectors=is_fine)
+    if found.vectors is None:
+        ends = (found.largest[0], found.largest_errors[0]), (found.smallest[0], found.smallest_errors[0])
+        return found, Estimate(*map(float, ends[0])), Estimate(*map(float, ends[1]))
+    return found, _along(training, found.vectors[0], held_out), _along(training, found.vectors[1], held_out)
+
+
+def _along(training: Training, v: Vector, batches: Sequence[int]) -> Estimate:
+    """⟨v, Hv⟩."""
+    return estimate([np.asarray(v) @ np.asarray(training.product(training.x, v, i)) for i in batches])
+
+
+def layer_ends(
+    training: Training, layer: Layer, batches: Sequence[int], held_out: Sequence[int]
+) -> tuple[Estimate, Estimate]:
+    """The largest and the smallest curvature where one layer alone moves: as `curvature`, but with few products."""
+
+    def whole(part: Vector) -> np.ndarray:
+        v = np.zeros(training.size, training.dtype)
+        v[layer.place] = part
+        return v
+
+    start: Vector = (
+        np.random.default_rng(0).standard_normal(layer.place.stop - layer.place.start).astype(training.dtype)
+    )
+    with training.hessian(batches) as product:
+
+        def inside(part: Vector) -> Vector:
+            return np.array(np.asarray(product(whole(part)))[layer.place])
+
+        found = extreme_eigenvalues(inside, start, smallest=1, most=LAYER_STEPS, vectors=True)
+    assert found.vectors is not None
+    return _along(training, whole(found.vectors[0]), held_out), _along(training, whole(found.vectors[1]), held_out)
+
+
+def layer_traces(training: Training, batches: Sequence[int], probes: int) -> tuple[Estimate, list[Estimate]]:
+    """The trace of the Hessian, and that of each layer's block, by Hutchinson's estimate."""
+    samples = []
+    with training.hessian(batches) as product:
+        for k in range(probes):
+            image = np.asarray(product(v := _signs(training, k)))
+            samples.append([float(v[layer.place] @ image[layer.place]) for layer in training.layers])
+    table = np.asarray(samples)
+    return estimate(table.sum(axis=1)), [estimate(column) for column in table.T]
+
+
+def preconditioned(training: Training, root: Vector, batches: Sequence[int], held_out: Sequence[int]) -> Estimate:
+    """The largest eigenvalue of R^½ H R^½ on some batches, where R = root² has the optimizer's rate by coordinate.
+
+    Its error comes from how the curvature along its direction differs between other batches, or else from Lanczos.
+    """
+    if not np.any(root := np.asarray(root)):
+        return Estimate(0.0, 0.0)
+    is_fine = training.effort.directions
+    found = top_of(training, batches, root, tolerance=0.05, most=40 if is_fine else 20, vectors=is_fine)
+    if found.vectors is None:
+        return Estimate(float(found.largest[0]), float(found.largest_errors[0]))
+    error = _along(training, root * np.asarray(found.vectors[0]), held_out).error
+    return Estimate(float(found.largest[0]), error * (len(held_out) / len(batches)) ** 0.5)
+
+
+def lower_along(training: Training, direction: Vector, batches: Sequence[int], held_out: Sequence[int]) -> Estimate:
+    """By how much the loss falls along a direction because of its curvature: the mean over both ways, in which the
+    slope cancels. The length of the step is chosen on some batches, the fall is measured on others.
+    """
+
+    def beside(length: float, batches: Sequence[int]) -> np.ndarray:
+        ends = (training.moved(training.x, t * np.asarray(direction)) for t in (length, -length))
+        with np.errstate(invalid="ignore"):
+            return np.nan_to_num(
+                np.mean([losses(training, x, batches) for x in ends], axis=0), nan=np.inf, posinf=np.inf
+            )
+
+    lengths = [training.size**0.5 * 2.0**-k for k in range(0, 16, 2)]
+    best = min(lengths, key=lambda length: beside(length, batches).mean())
+    fall = estimate(losses(training, training.x, held_out) - beside(best, held_out))
+    return fall if np.isfinite(fall.value) else Estimate(0.0, 0.0)
+
+
+def kinks(training: Training, batches: Sequence[int]) -> int | None:
+    """How many units sit on their kink, each counted once for each example; None where that cannot be known."""
+    total = 0
+    for i in batches:
+        if (count := training.kinks(i)) is None:
+            return None
+        total += count
+    return total

@@ -1,0 +1,60 @@
+"""`top_eigenvalues`: the sharpness of a network's loss, plain or as its optimizer sees it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from ..core.errors import InputError, check_count, check_positive
+from .curvature import top_of
+from .extreme_eigenvalues import Extremes
+from .training import Training
+
+__all__ = ["top_eigenvalues"]
+
+
+def top_eigenvalues(
+    loss: Callable[..., Any],
+    model: Any,
+    batches: Any,
+    optimizer: Any = None,
+    optimizer_state: Any = None,
+    *,
+    count: int = 1,
+    tolerance: float = 0.02,
+    max_hvp: int = 200,
+    key: Any = 0,
+) -> Extremes:
+    """The largest eigenvalues of the Hessian H of the mean loss over some batches, by Lanczos' method.
+
+    With an optimizer they are those of the preconditioned Hessian R^½ H R^½, where R is the step for a unit of the
+    newest gradient: the learning rate η for SGD, and η (1 − β₁) / ((1 − β₁ᵗ)(√v̂ + ε)) for Adam.
+
+    **Arguments:**
+    - `loss`, `model`, `batches`, `optimizer`, `optimizer_state`, `key`: as for `diagnose`. One batch is enough, in a
+      list, and is fastest.
+    - `count`: how many eigenvalues.
+    - `tolerance`: the bound on the relative error of each. The true error is usually far smaller.
+    - `max_hvp`: the largest number of Hessian–vector products with each batch.
+
+    **Returns:** `Extremes`: `largest` has the eigenvalues in descending order, `largest_errors` bounds their errors,
+    and `products` counts the products. Equal eigenvalues appear once.
+
+    **Raises:** `InputError` as `diagnose` does, and for an optimizer without a diagonal preconditioner or a state.
+    """
+    check_count("count", count, 1)
+    check_positive("tolerance", tolerance)
+    check_count("max_hvp", max_hvp, count)
+    training, root = Training(loss, model, batches, optimizer, optimizer_state, key), None
+    if (response := training.response()) is not None:
+        if not response.is_linear:
+            expected = "one with a rate for each coordinate, such as SGD or Adam, after at least one step"
+            raise InputError("optimizer", type(optimizer).__name__, expected)
+        root = np.sqrt(np.asarray(response.rates))
+        del response
+    if not np.isfinite(value := training.loss(training.x, 0)):
+        raise InputError("loss", f"{value} for batches[0]", "a finite number")
+    every = range(len(training.batches))
+    return top_of(training, every, root, largest=int(count), tolerance=float(tolerance), most=int(max_hvp))

@@ -1,0 +1,173 @@
+"""The tools for networks on PyTorch modules, against PyTorch's own results and the same networks in JAX."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+import fallline as fl
+import fallline.compat.torch as ft
+from fallline.landscape.attention_inputs import read_scores
+from fallline.parts.dense import as_network
+from tiny_torch_models import bert, gpt2, loss, resnet, seeded, sentences, torch, train, transformers  # noqa: F401
+
+pytestmark = pytest.mark.slow
+nn, F = torch.nn, torch.nn.functional
+
+
+def perceptron(activation=nn.ReLU):
+    return nn.Sequential(nn.Linear(4, 8), activation(), nn.Linear(8, 3))
+
+
+def layers_of(module):
+    return [(part.weight.detach().numpy(), part.bias.detach().numpy()) for part in module[::2]]
+
+
+# ---- pruning -----------------------------------------------------------------------------------------
+
+
+def test_prune_takes_a_module_and_training_keeps_it_pruned():
+    model, batch = bert(), sentences(1)
+    pruned = fl.networks.prune(model, 0.5, x=batch)
+    assert pruned.sparsity == pytest.approx(0.5, abs=0.01) and model.classifier.weight.all()
+    products = {layer.name.removeprefix("bert."): layer.all_products for layer in pruned.layers}
+    assert products["encoder.layer.0.output.dense.weight"] == 8 * 512 and products["classifier.weight"] == 32
+    assert products["embeddings.word_embeddings.weight"] == 0
+    ft.keep_pruned(optimizer := torch.optim.AdamW(pruned.model.parameters()), pruned)
+    train(pruned.model, [sentences()], optimizer)
+    for name, p in pruned.model.named_parameters():
+        assert not p.detach().numpy()[~np.asarray(pruned.mask[name])].any()
+    with pytest.raises(fl.InputError, match="optimizer of the pruned module"):
+        ft.keep_pruned(torch.optim.AdamW(model.parameters()), pruned)
+    with pytest.raises(fl.InputError, match=r"the layer 0 \(LSTM\)"):
+        fl.networks.prune(nn.Sequential(nn.LSTM(2, 2)), 0.5, x=torch.ones(3, 1, 2))
+
+
+def test_snip_keeps_the_largest_products_of_weight_and_gradient():
+    model, x = perceptron(nn.Tanh).double(), torch.randn(9, 4).double()
+    pruned = fl.networks.prune(model, 0.5, method="snip", loss=lambda model: model(x).square().mean())
+    model(x).square().mean().backward()
+    scores = [(part.weight * part.weight.grad).abs() for part in model[::2]]
+    kept = scores[0] > torch.cat([a.ravel() for a in scores]).median()
+    assert torch.equal(pruned.model[0].weight, model[0].weight * kept)
+
+
+def test_m_fac_prunes_a_module_as_it_does_the_same_weights_in_jax():
+    model, x = nn.Linear(6, 2), torch.randn(10, 6)
+    found = fl.descent.m_fac_prune(
+        model, lambda m, j: (m(row).square().sum() for row in x), 0.5, recomputations=2, lam=0.1
+    )
+    slope = jax.vmap(jax.grad(lambda p, row: jnp.sum((p["weight"] @ row + p["bias"]) ** 2)), (None, 0))
+    start = {name: p.detach().numpy() for name, p in model.named_parameters()}
+    expected = fl.descent.m_fac_prune(start, lambda p, j: slope(p, x.numpy()), 0.5, recomputations=2, lam=0.1)
+    np.testing.assert_allclose(found.params.weight.detach(), expected.params["weight"], atol=1e-5)
+    assert model.weight.all()
+    with pytest.raises(fl.InputError, match="gradients: got a function that returns"):
+        fl.descent.m_fac_prune(model, lambda m, j: m(x).sum(), 0.5)
+
+
+# ---- norms and bounds --------------------------------------------------------------------------------
+
+
+def test_a_pytorch_kernel_is_read_in_its_own_layout():
+    layer = nn.Conv2d(3, 4, 3, padding=1, padding_mode="circular", bias=False)
+    norm = torch.linalg.matrix_norm(layer(torch.eye(75).view(75, 3, 5, 5)).flatten(1), 2).item()
+    for given in (layer, layer.weight):
+        assert fl.networks.conv_singular_values(given, (5, 5))[0] == pytest.approx(norm, rel=1e-5)
+    clipped = fl.networks.clip_conv_norm(layer.weight, (5, 5), norm / 2, enforce=True)
+    assert clipped.shape == layer.weight.shape and fl.networks.conv_singular_values(clipped, (5, 5))[0] < 0.501 * norm
+    with pytest.raises(fl.InputError, match=r"kernel: got Conv2d.*stride=\(2, 2\)"):
+        fl.networks.conv_singular_values(nn.Conv2d(3, 4, 3, 2), (5, 5))
+
+
+def test_the_translation_computes_what_the_module_does():
+    pooled = nn.Sequential(
+        *(nn.Conv2d(3, 4, 3, groups=1, dilation=2), nn.ReLU6(inplace=True), nn.AvgPool2d(3, 2, 1, True, False)),
+        *(nn.MaxPool2d(2, ceil_mode=True), nn.Flatten(2), nn.Linear(16, 2), nn.Softplus(2), nn.Dropout()),
+    )
+    for model in (resnet(), pooled):
+        model(torch.randn(4, 3, 16, 16))  # batch statistics
+        x = torch.randn(3, 16, 16)
+        found = jax.jit(as_network(model))(x.numpy())
+        assert model.training
+        expected = model.eval()(x[None])
+        np.testing.assert_allclose(found, getattr(expected, "logits", expected)[0].detach(), atol=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("activation", "slope"),
+    [(nn.GELU, 1.1289), (nn.SiLU, 1.0998), (lambda: nn.LeakyReLU(3.0), 3), (lambda: nn.Softplus(4), 1)],
+)
+def test_the_lipschitz_bound_is_the_product_of_norms_and_slopes(activation, slope):
+    model = perceptron(activation)
+    norms = np.prod([np.linalg.norm(weight, 2) for weight, _ in layers_of(model)])
+    assert fl.networks.lipschitz_bound(model, (4,)) == pytest.approx(norms * slope, rel=1e-4)
+
+
+def test_a_layer_without_a_bound_is_named():
+    with pytest.raises(fl.InputError, match=r"the layer 1 \(LayerNorm\)"):
+        fl.networks.lipschitz_bound(perceptron(lambda: nn.LayerNorm(8)), (4,))
+
+    class Aliasing(nn.Linear):
+        def forward(self, x):
+            y = super().forward(x)
+            y[:, :1] *= 100
+            return y
+
+    with pytest.raises(fl.InputError, match="changed in place"):
+        fl.networks.lipschitz_bound(Aliasing(4, 4), (4,))
+
+
+# ---- attacks -----------------------------------------------------------------------------------------
+
+
+def test_robust_accuracy_is_that_of_the_same_network_in_jax():
+    model, x = perceptron(), torch.randn(40, 4)
+    y = model(x).argmax(1)
+    found = fl.networks.robust_accuracy(model, x, y, [0.1, 0.4], steps=5, restarts=0)
+    expected = fl.networks.robust_accuracy(layers_of(model), x.numpy(), y.numpy(), [0.1, 0.4], steps=5, restarts=0)
+    assert str(found) == str(expected) and 0 < found.proved[1] <= found.attacked[1] < 1
+    model.append(nn.LayerNorm(3))  # which keeps the order of the scores
+    other = fl.networks.robust_accuracy(model, x, y, [0.1, 0.4], steps=5, restarts=0)
+    assert other.attacked[1] < other.clean == 1 and "3 (LayerNorm)" in other.reason
+
+
+def test_adversarial_training_of_a_linear_module_has_its_closed_form():
+    model, x = nn.Sequential(nn.Linear(4, 1), nn.BatchNorm1d(1, affine=False)), torch.randn(8, 4)
+    robust = fl.networks.adversarial(lambda model, batch: F.softplus(model[0](batch["x"])).mean(), 0.1, steps=2)
+    expected = F.softplus(model[0](x) + 0.1 * model[0].weight.abs().sum()).mean()
+    found = robust(model, {"names": ["a"] * 8, "labels": torch.arange(8), "x": x})
+    torch.testing.assert_close(*(torch.autograd.grad(a, model[0].weight)[0] for a in (found, expected)))
+    fl.networks.adversarial(lambda model, x: model(x)[:, 0], 0.1, steps=2)(model, x)
+    assert model.training and model[1].num_batches_tracked == 1 and model[0].weight.grad is None
+    with pytest.raises(fl.InputError, match="for text, the embeddings"):
+        fl.networks.adversarial(loss, 0.1)(bert(), sentences())
+
+
+# ---- attention and units -----------------------------------------------------------------------------
+
+
+def test_the_scores_of_attention_layers_are_their_own():
+    x, plain = torch.randn(1, 5, 16), nn.MultiheadAttention(16, 2, batch_first=True)
+    of_bert = bert(attn_implementation="eager", initializer_range=0.3).bert.encoder.layer[0].attention.self
+    of_gpt2 = gpt2(attn_implementation="eager", initializer_range=0.3).transformer.h[0].attn
+    for layer, run in ((plain, lambda: plain(x, x, x, average_attn_weights=False)), (of_bert, None), (of_gpt2, None)):
+        for name, p in layer.eval().named_parameters():
+            p.data.normal_() if name.endswith("bias") else None
+        weights = (run() if run else layer(x))[1][0, 1, -1].detach()
+        scores = x[0].numpy() @ read_scores(layer, 1).matrix @ np.append(x[0, -1], 1)
+        np.testing.assert_allclose(jax.nn.softmax(scores), weights, atol=1e-5)
+        assert fl.landscape.attention_margin(x, x[:, -1], layer, head=1).selected[0] == weights.argmax()
+    config = transformers.LlamaConfig(
+        vocab_size=8, hidden_size=16, num_attention_heads=2, num_hidden_layers=1, intermediate_size=4
+    )
+    with pytest.raises(fl.InputError, match="the layer LlamaAttention, whose scores depend on position_embeddings"):
+        fl.landscape.attention_margin(x, x, transformers.LlamaModel(config).layers[0].self_attn)
+
+
+def test_match_units_takes_activations_that_require_a_gradient():
+    hidden = bert().bert(sentences()["input_ids"]).last_hidden_state.flatten(0, 1)
+    plain = hidden.detach().numpy()
+    assert str(fl.landscape.match_units(hidden, hidden)) == str(fl.landscape.match_units(plain, plain))
+    maps = torch.randn(6, 3, 4, 4).bfloat16()
+    assert len(fl.landscape.match_units(maps, maps[:, :2]).greedy.values) == 3
