@@ -91,7 +91,7 @@ def test_each_learns_and_resumes_exactly_from_a_file_or_a_copy(name, lr, dtype):
 def test_newton_type_psgd_takes_its_products_from_the_gradients_graph():
     model = network()[3]
     optimizer, x = ft.PSGD(model.parameters(), 0.2, "newton"), torch.randn(64, 8) * torch.logspace(-1, 0, 8)
-    for _ in range(200):
+    for _ in range(400):
         value = ((model(x)[:, 0] - x.sum(1)) ** 2).mean()
         model.weight.grad, model.bias.grad = torch.autograd.grad(value, model.parameters(), create_graph=True)
         optimizer.step()

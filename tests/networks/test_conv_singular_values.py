@@ -148,4 +148,4 @@ def test_spectral_normalization_leaves_a_layer_whose_norm_is_three():
 
 def test_a_shape_that_suggests_the_other_layout_gets_a_warning():
     with pytest.warns(UserWarning, match="is read as 8 × 8 pixels"):
-        fl.networks.conv_singular_values(np.ones((8, 8, 3, 3), np.float32), (8, 8))
+        conv_singular_values(np.ones((8, 8, 3, 3), np.float32), (8, 8))

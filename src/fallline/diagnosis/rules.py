@@ -131,7 +131,10 @@ def _unrelated_labels(found: Diagnosis) -> list[Finding]:
     fitted = found.trials.get(ONE_BATCH)
     if found.dependence is None or fitted is None or not helps(found, ONE_BATCH, REGAINED):
         return []
-    others = [trial.dependence for trial in (*found.trials.values(), *found.revived.values()) if trial is not fitted]
+    # On the few batches of a trial a dependence may appear by chance. A true one lowers the loss as well.
+    level = found.trials["now"].loss.value - TRACE * scale_of(found)
+    trials = (trial for trial in (*found.trials.values(), *found.revived.values()) if trial is not fitted)
+    others = [trial.dependence for trial in trials if trial.loss.value < level]
     if any(number is not None and exceeds(found, number, TRACE, 3) for number in (found.dependence, *others)):
         return []
     if fitted.dependence is None or not exceeds(found, fitted.dependence, REGAINED):

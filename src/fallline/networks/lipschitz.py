@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
+import itertools
 import math
 from collections.abc import Callable
 from typing import Any
@@ -21,6 +22,7 @@ from jaxtyping import Array, Float
 
 from ..core.errors import InputError, check_counts, is_traced
 from ..core.models import is_torch_module
+from ..core.tracing.called import function_name
 from ..core.tracing.marks import Operation, follow
 from ..parts.dense import as_network
 from .activation_slopes import PROBES, steepest_slope
@@ -90,26 +92,30 @@ def _whole_shape(model: Any, network: Any, given: tuple[int, ...]) -> tuple[int,
 
 @dataclasses.dataclass(eq=False)
 class _Value:
-    """The Lipschitz `constant` of a value in the network, or the `refusal` of an operation that led to it.
+    """The Lipschitz `constant` of a value in the network; or the `refusal` of an operation before it, with its number.
 
     `sources`: the values of which this one is an elementwise function, each with that function's values at `PROBES`.
     """
 
     constant: Any = None
-    refusal: InputError | None = None
+    refusal: tuple[int, InputError] | None = None
     sources: dict[_Value, Callable[[], Any]] = dataclasses.field(default_factory=dict)
-
-    def known(self) -> Any:
-        if self.refusal is not None:
-            raise self.refusal
-        return self.constant
 
 
 @eqx.filter_jit
 def _bound(network: Any, x: Array) -> Array:
+    numbers, again = itertools.count(), itertools.count()
     with jax.ensure_compile_time_eval():  # so that the constants inside an activation are known
-        _, value = follow(network, x, _source(jnp.ones(())), _followed)
-    return jnp.zeros(()) if value is None else jnp.asarray(value.known())
+        _, value = follow(network, x, _source(jnp.ones(())), lambda *step: (None, _followed(next(numbers), *step)))
+
+    def refuse(*_: Any) -> tuple[None, bool]:
+        if next(again) == value.refusal[0]:
+            raise value.refusal[1]
+        return None, True
+
+    if value is not None and value.refusal is not None:
+        follow(network, x, True, refuse)  # at the operation itself, so that its layer is named
+    return jnp.zeros(()) if value is None else jnp.asarray(value.constant)
 
 
 def _source(constant: Any) -> _Value:
@@ -118,22 +124,21 @@ def _source(constant: Any) -> _Value:
     return value
 
 
-def _followed(operation: Operation, operands: list[Any], marks: list[Any]) -> tuple[None, _Value]:
+def _followed(number: int, operation: Operation, operands: list[Any], marks: list[Any]) -> _Value:
     """`_layer`; where that has no bound for a step of an elementwise function, the function may be a known one."""
-    sources = _elementwise(operation, operands, marks)
-    try:
-        constant = _layer(operation, operands, [mark and mark.known() for mark in marks])
-    except InputError as refusal:
-        if not sources:
-            raise
+    sources, constant = _elementwise(operation, operands, marks), None
+    if (refusal := next((mark.refusal for mark in marks if mark and mark.refusal), None)) is None:
+        try:
+            constant = _layer(operation, operands, [mark and mark.constant for mark in marks])
+        except InputError as error:
+            refusal = number, error
+    if refusal is not None:
         slopes = ((source, steepest_slope(values())) for source, values in sources.items())
-        found = next((source.constant * slope for source, slope in slopes if slope is not None), None)
-        if found is None:
-            return None, _Value(None, refusal, sources)
-        constant = found
+        if (constant := next((source.constant * slope for source, slope in slopes if slope is not None), None)) is None:
+            return _Value(None, refusal, sources)
     value = _source(constant)
     value.sources |= sources
-    return None, value
+    return value
 
 
 def _elementwise(operation: Operation, operands: list[Any], marks: list[Any]) -> dict[_Value, Callable[[], Any]]:
@@ -156,16 +161,16 @@ def _elementwise(operation: Operation, operands: list[Any], marks: list[Any]) ->
 
 def _layer(operation: Operation, operands: list[Any], marks: list[Any]) -> Any:
     """The constant of what an operation returns, from those of its operands."""
-    name, params = operation.name, operation.params
+    name, params = function_name(operation), operation.params
     result = operation.result
     if not jnp.issubdtype(result.dtype, jnp.floating):  # whole numbers jump
         raise InputError("model", f"a network with the operation {name!r}", _EXPECTED)
-    if name in ("add", "sub", "mul", "div", "max", "min"):  # they repeat an operand along its axes of length 1
+    if name in ("add", "sub", "mul", "div", "max", "min", "logaddexp"):  # they repeat an operand's axes of length 1
         marks = [m if m is None else m * math.sqrt(result.size / a.size) for a, m in zip(operands, marks, strict=True)]
     known = [mark for mark in marks if mark is not None]
     total, alone = sum(known), len(known) == 1
     other: Any = next((a for a, mark in zip(operands, marks, strict=True) if mark is None), None)
-    if name in ("add", "sub", "add_any"):
+    if name in ("add", "sub", "add_any", "logaddexp"):
         factor = 1.0
     elif name in ("max", "min") or (name == "select_n" and marks[0] is None):
         total, factor = jnp.max(jnp.stack(known)), 1.0 if alone else math.sqrt(2)
