@@ -43,8 +43,8 @@ $(BIN)/python:
 	@touch $@
 
 .venv/torch.stamp: .venv/dev.stamp
-	@echo "==> installing PyTorch (several GB, unless pip finds a build without CUDA)"
-	@$(call INSTALL,torch==2.13.0)
+	@echo "==> installing PyTorch and Transformers (several GB, unless pip finds a build without CUDA)"
+	@$(call INSTALL,torch==2.13.0 transformers accelerate)
 	@touch $@
 
 .venv/bench.stamp: .venv/torch.stamp
@@ -79,7 +79,7 @@ test-all: .venv/torch.stamp  ## Both
 	@$(BIN)/python $(PYTEST)
 
 test-torch: .venv/torch.stamp  ## Only the tests that need PyTorch
-	@$(BIN)/python -m pytest tests/compat/test_torch.py
+	@$(BIN)/python -m pytest tests/*/test_torch*.py
 
 # ---- what must hold before a change lands -----------------------------------------------------
 

@@ -175,7 +175,8 @@ def certify(
 def _of_module(loss: Any, module: Any, args: tuple, has_aux: bool) -> TorchProblem:
     if isinstance(loss, TorchProblem) or not callable(loss):
         raise InputError("problem", type(loss).__name__, "a function of the module that returns a scalar tensor")
-    return TorchProblem(module, lambda module: loss(module, *args)[0] if has_aux else loss(module, *args))
+    function: Any = loss
+    return TorchProblem(module, lambda module: function(module, *args)[0] if has_aux else function(module, *args))
 
 
 def _precision_of(problem: Any) -> Any:

@@ -26,7 +26,7 @@ import numpy as np
 
 from ..core.errors import InputError
 from ..core.models import torch_model
-from ..core.models.tensors import as_tensor, pytorch
+from ..core.models.tensors import as_tensor, is_torch_module
 from ..core.models.torch_problem import TorchProblem
 from ..core.oracles import Oracles
 from ..diagnosis.diagnose import Diagnosis
@@ -112,9 +112,8 @@ def keep_pruned(optimizer: Any, pruned: Any) -> Any:
 
     **Raises:** `InputError` for other arguments, and for the optimizer of the module before pruning.
     """
-    torch = pytorch()
-    module = getattr(pruned, "model", getattr(pruned, "params", None))
-    if not isinstance(module, torch.nn.Module):
+    module: Any = getattr(pruned, "model", getattr(pruned, "params", None))
+    if not is_torch_module(module):
         raise InputError("pruned", type(pruned).__name__, "the result of `prune` or `m_fac_prune` for a module")
     held = {id(p) for group in getattr(optimizer, "param_groups", ()) for p in group["params"]}
     parameters = {name: p for name, p in module.named_parameters() if id(p) in held}

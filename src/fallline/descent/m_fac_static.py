@@ -244,7 +244,8 @@ def _module_gradients(model: TorchModel, losses: Any, x: PyTree, chosen: PyTree,
     rows: list[np.ndarray] = []
     with model.at(model.point(np.concatenate([np.ravel(x[layer.name]) for layer in model.layers])), j):
         values = losses(model.module, j)
-        for value in values if isinstance(values, Iterable) and getattr(values, "ndim", 1) else [None]:
+        each: Any = values if isinstance(values, Iterable) and getattr(values, "ndim", 1) else [None]
+        for value in each:
             if not is_tensor(value) or value.ndim or not value.requires_grad:
                 raise InputError("gradients", f"a function that returns {trees.describe(values)}", expected)
             slopes = model.named(model.slope(value, retain=True))

@@ -23,7 +23,7 @@ def _signs(training: Training, seed: int) -> np.ndarray:
     return np.subtract(2 * bits[: training.size], 1, dtype=training.dtype)
 
 
-def _start(training: Training, batch: int, root: Vector | None) -> np.ndarray:
+def _start(training: Training, batch: int, root: Vector | None) -> Vector:
     """A random vector plus the gradient, which lies mostly in the top eigenspace and so saves steps."""
     start = np.random.default_rng(0).standard_normal(training.size, np.float32).astype(training.dtype, copy=False)
     slope = np.asarray(training.gradient(training.x, batch)[1])

@@ -125,7 +125,7 @@ def _gains(found: Diagnosis, trials: Mapping[str, Trial]) -> dict[str, float]:
 
     The loss of an unchanged training goes up and down by chance, so that only half of a rise counts.
     """
-    gains = dict.fromkeys((SLOWER, LARGER), 0.0)
+    gains: dict[str, float] = dict.fromkeys((SLOWER, LARGER), 0.0)
     for name in gains.keys() & trials.keys():
         rise = trials[AS_IT_IS].loss.value - trials["now"].loss.value
         value, error = trials[name].gain

@@ -108,7 +108,7 @@ def _fitting(state: Any, fresh: Any) -> Any:
 
 
 @eqx.filter_jit
-def _follow(update: Any, run: Run, gradient: Array, scale: Array, decays: Array) -> Run:
+def _follow(update: Any, run: Run, gradient: Array, scale: Any, decays: Any) -> Run:
     seen = jax.tree.map(lambda a: (decays * a).astype(a.dtype), run.x)  # weight decay comes from the parameters
     updates, state = update.update(trees.unflatten(gradient, run.x), run.state, seen)
     scaled = jax.tree.map(lambda a: scale * a, updates)

@@ -65,6 +65,7 @@ class TorchSteps:
         model, own = self._model, run.state
         if own.x is None or own is self.start.state:
             own = self._copied(own)
+        assert own.x is not None
         if run.x is not own.x:
             own.x[:] = run.x
         is_sparse = isinstance(own.optimizer, self._torch.optim.SparseAdam)

@@ -71,7 +71,7 @@ _ADAM = optax.scale_by_adam()
 
 
 @jax.jit
-def _adam_step(x: Array, state: Any, slope: Array, rate: Array) -> tuple[Any, Any]:
+def _adam_step(x: Array, state: Any, slope: Array, rate: Any) -> tuple[Any, Any]:
     updates, state = _ADAM.update(slope, state)
     return x - rate * updates, state
 

@@ -118,7 +118,7 @@ class TorchModel(Model):
         return x
 
     def point(self, flat: Vector) -> np.ndarray:
-        return np.require(flat, self.dtype, "CW")
+        return np.require(flat, self.dtype, ["C", "W"])
 
     def moved(self, x: np.ndarray, change: Vector) -> np.ndarray:
         return np.add(x, np.asarray(change), dtype=self.dtype)

@@ -1,0 +1,214 @@
+"""Time and memory of `diagnose`, `certify`, Hessian products, eigenvalues and diffGrad on pretrained PyTorch models.
+
+    python -m benchmarks.diagnosis.pretrained [minilm | resnet | distilgpt2] [PART ...]
+
+The parts are products, certify, diagnose, limit, eigenvalues and diffgrad; by default all. A run replaces the recorded
+tables of its own model and parts only. Times are those of the processor, with PyTorch on one thread. Memory is the peak
+resident size above that of the training at rest, in copies of the model, activations included; it needs Linux.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import json
+import re
+import sys
+import time
+import warnings
+from pathlib import Path
+
+import numpy as np
+import torch
+import transformers
+
+import fallline as fl
+import fallline.compat.torch as ft
+from benchmarks.recording import RESULTS, record
+from benchmarks.timing import interleaved, report
+from fallline.core.models import adapt
+
+
+def topics(rows: int, length: int):
+    """Texts whose tokens come from one of four ranges."""
+    topic = torch.randint(0, 4, (rows,))
+    return 2000 + 50 * topic[:, None] + torch.randint(0, 50, (rows, length)), topic
+
+
+def minilm():
+    name = "sentence-transformers/all-MiniLM-L6-v2"
+    model = transformers.AutoModelForSequenceClassification.from_pretrained(name, num_labels=4)
+    batches = [dict(zip(("input_ids", "labels"), topics(8, 32), strict=True)) for _ in range(50)]
+    return "MiniLM, 8 × 32 tokens, AdamW", model, batches, torch.optim.AdamW(model.parameters(), 1e-4)
+
+
+def distilgpt2():
+    model = transformers.AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2")
+    batches = [dict.fromkeys(("input_ids", "labels"), topics(4, 32)[0]) for _ in range(24)]
+    return "DistilGPT2, 4 × 32 tokens, AdamW", model, batches, torch.optim.AdamW(model.parameters(), 1e-4)
+
+
+def resnet():
+    options = {"num_labels": 4, "ignore_mismatched_sizes": True}
+    model = transformers.AutoModelForImageClassification.from_pretrained("microsoft/resnet-50", **options)
+    patterns, labels = (
+        2 * torch.randn(4, 3, 8, 8).repeat_interleave(8, 2).repeat_interleave(8, 3),
+        torch.randint(0, 4, (50, 8)),
+    )
+    batches = [{"pixel_values": patterns[y] + torch.randn(8, 3, 64, 64) / 2, "labels": y} for y in labels]
+    return "ResNet-50, 8 images of 64 × 64, AdamW", model, batches, torch.optim.AdamW(model.parameters(), 3e-4)
+
+
+def loss(model, batch):
+    return model(**batch).loss
+
+
+def resident(field: str) -> int:
+    return 1024 * int(re.search(rf"{field}:\s*(\d+)", Path("/proc/self/status").read_text())[1])
+
+
+def measured(run, model):
+    """The result, its seconds, and the extra copies of the model."""
+    gc.collect()
+    ctypes.CDLL(None).malloc_trim(0)
+    Path("/proc/self/clear_refs").write_text("5")
+    before, began = resident("VmRSS"), time.process_time()
+    found = run()
+    return found, time.process_time() - began, (resident("VmHWM") - before) / sum(p.nbytes for p in model.parameters())
+
+
+def native_gradient(model, batch, **options):
+    return torch.autograd.grad(loss(model, batch), list(model.parameters()), **options)
+
+
+def timed(runs, rounds=3):
+    return interleaved(runs, rounds, 1, clock=time.process_time)
+
+
+def products(model, batches, optimizer):
+    own, vectors = adapt(model, loss), [torch.randn_like(p) for p in model.parameters()]
+    v = own.gathered(list(vectors))
+
+    def native():
+        with torch.nn.attention.sdpa_kernel(torch.nn.attention.SDPBackend.MATH):
+            torch.autograd.grad(
+                native_gradient(model, batches[0], create_graph=True), list(model.parameters()), vectors
+            )
+
+    runs = {"native gradient": lambda: native_gradient(model, batches[0]), "native product": native}
+    seconds = timed(runs | {"product": lambda: own.product(own.x, v, batches[0], 0)})
+    return seconds | {"product / native": seconds["product"] / seconds["native product"]}
+
+
+def certify(model, batches, optimizer):
+    model.eval()
+    found, seconds, copies = measured(lambda: fl.certify(lambda model: loss(model, batches[-1]), model, key=0), model)
+    model.train()
+    return {"verdict": str(found.verdict), "seconds": seconds, "extra copies": copies}
+
+
+def diagnose(model, batches, optimizer):
+    unit = timed({"gradient": lambda: native_gradient(model, batches[0])}, 5)["gradient"]
+    found, seconds, copies = measured(lambda: fl.diagnose(loss, model, batches, optimizer), model)
+    print(found)
+    return {"verdict": found.verdict, "seconds": seconds, "native gradients": seconds / unit, "extra copies": copies}
+
+
+def limit(model, batches, optimizer):
+    """By the clock on the wall."""
+    step = interleaved({"gradient": lambda: native_gradient(model, batches[0])}, 3, 0)["gradient"]
+    return {
+        "gradient": step,
+        "beyond seconds=10": fl.diagnose(loss, model, batches, optimizer, seconds=10).seconds - 10,
+    }
+
+
+def power_iteration(model, batch, roots):
+    """The dominant eigenvalue, by PyTorch alone."""
+    parameters, last = list(model.parameters()), np.inf
+    slopes = native_gradient(model, batch, create_graph=True)
+    v = [root * slope.detach() for root, slope in zip(roots, slopes, strict=True)]
+    for _ in range(60):
+        v = torch._foreach_div(v, torch.stack(torch._foreach_norm(v)).norm())
+        image = torch._foreach_mul(torch.autograd.grad(slopes, parameters, torch._foreach_mul(v, roots), True), roots)
+        value, v = sum(float((a * b).sum()) for a, b in zip(v, image, strict=True)), image
+        if abs(value - last) < 2e-4 * abs(value):
+            break
+        last = value
+    return value
+
+
+def eigenvalues(model, batches, optimizer):
+    import curvlinops
+    import pyhessian
+    import scipy.sparse.linalg
+
+    class Logits(torch.nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.model = model
+
+        def forward(self, x):
+            return self.model(x).logits
+
+    batch, criterion, network = batches[0], torch.nn.CrossEntropyLoss(), Logits().eval()
+    pair, rows = tuple(batch.values()), {}
+
+    def by_curvlinops():
+        options = {"check_deterministic": False}
+        operator = curvlinops.HessianLinearOperator(network, criterion, list(model.parameters()), [pair], **options)
+        return scipy.sparse.linalg.eigsh(operator.to_scipy(), k=1, which="LA", tol=0.02, ncv=6)[0][0]
+
+    runs = {
+        "fallline": lambda: fl.diagnosis.top_eigenvalues(loss, model, [batch]).largest[0],
+        "fallline, preconditioned": lambda: fl.diagnosis.top_eigenvalues(loss, model, [batch], optimizer).largest[0],
+        "PyHessian": lambda: pyhessian.hessian(network, criterion, data=pair, cuda=False).eigenvalues()[0][0],
+        "curvlinops": by_curvlinops,
+    }
+    (group,), roots = optimizer.param_groups, []
+    for state in (optimizer.state[p] for p in model.parameters()):
+        (b1, b2), t = group["betas"], float(state["step"])
+        squares = state["exp_avg_sq"] / (1 - b2**t)
+        roots.append(((squares > 0) * group["lr"] * (1 - b1) / (1 - b1**t) / (squares.sqrt() + group["eps"])).sqrt())
+    with torch.nn.attention.sdpa_kernel(torch.nn.attention.SDPBackend.MATH):
+        plain, scaled = (power_iteration(model, batch, r) for r in ([torch.ones(())] * len(roots), roots))
+        for name, run in runs.items():
+            value, rows[f"{name}: seconds"], _ = measured(run, model)
+            rows[f"{name}: error"] = abs(float(value) / (scaled if "preconditioned" in name else plain) - 1)
+    model.train()
+    return rows | {"power iteration": plain, "power iteration, preconditioned": scaled}
+
+
+def diffgrad(model, batches, optimizer):
+    import pytorch_optimizer
+
+    model.zero_grad()
+    loss(model, batches[0]).backward()
+    kinds = {"fallline": ft.DiffGrad, "pytorch_optimizer": pytorch_optimizer.DiffGrad, "torch AdamW": torch.optim.AdamW}
+    return timed({name: kind(model.parameters(), 1e-9).step for name, kind in kinds.items()}, 7)
+
+
+def main() -> None:
+    warnings.simplefilter("ignore")
+    torch.set_num_threads(1)
+    earlier = RESULTS / "diagnosis" / "pretrained.json"
+    for title, rows in json.loads(earlier.read_text())["tables"].items() if earlier.exists() else ():
+        record(title, rows)
+    models = [f for f in (minilm, resnet, distilgpt2) if f.__name__ in sys.argv] or [minilm, resnet, distilgpt2]
+    parts = [products, certify, diagnose, limit, eigenvalues, diffgrad]
+    for make in models:
+        torch.manual_seed(0)
+        name, model, batches, optimizer = make()
+        model.train()
+        for batch in batches[:-20]:
+            model.zero_grad()
+            loss(model, batch).backward()
+            optimizer.step()
+        for part in [f for f in parts if f.__name__ in sys.argv] or parts:
+            if part is not eigenvalues or make is not distilgpt2:  # the peers need a criterion of logits and labels
+                used = batches[-20:] if part is not eigenvalues else batches[:1]
+                report(f"{name}: {part.__name__}", part(model, used, optimizer))
+
+
+if __name__ == "__main__":
+    main()
