@@ -12,6 +12,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 from jaxtyping import PyTree
 
@@ -106,18 +107,23 @@ class OptaxOptimizer(Optimizer):
         if "optax" not in kept:
             kept.update(optax=_init(self.factory, numbers, others, x), step=0)
         if "needs" not in kept:
-            kept["needs"] = declared(_made(self.factory, options))
+            spent = {name: np.zeros(a.shape, a.dtype) for name, a in x.items()}
+            # On the device of the gradients from the start, or the second step would compile again.
+            state, spent = jax.device_put((kept["optax"], spent), jax.devices("cpu")[0], may_alias=False)
+            kept.update(optax=state, updates=spent, needs=declared(_made(self.factory, options)))
         extra = self._extra(kept["needs"], group, slopes, loss, kept["step"])
-        updates, kept["optax"] = _update(
-            self.factory, numbers, others, self._arrays(group, slopes), kept["optax"], x, extra
+        slopes = self._arrays(group, slopes)
+        kept["optax"], updates = _update(
+            self.factory, numbers, others, kept["optax"], kept["updates"], slopes, x, extra
         )
+        kept["updates"] = updates
         kept["step"] += 1
         jax.block_until_ready((updates, kept["optax"]))  # JAX reads the tensors' own memory
         decay = 0.0 if _takes_decay(self.factory) else options["lr"] * (group["weight_decay"] or 0)
         with torch.no_grad():
             for name, p in zip(x, parameters, strict=True):
                 if p.grad is not None:
-                    change = as_tensor(updates.pop(name)).view(p.shape).to(p.device)
+                    change = as_tensor(updates[name]).view(p.shape).to(p.device)
                     p.add_(change.sub(p, alpha=decay) if decay else change)
 
     def _extra(self, needs: frozenset[str], group: Any, slopes: list[Any], loss: Any, step: int) -> dict[str, Any]:
@@ -265,7 +271,9 @@ def _split(factory: Factory, options: dict[str, Any], x: PyTree) -> tuple[dict[s
         others = ((name, tuple(a) if isinstance(a, list) else a) for name, a in options.items() if name not in names)
         return {name: options[name] for name in names}, tuple(others)
 
-    numbers, others = split(tuple(name for name, value in options.items() if _is_number(value)))
+    # Without decay the parameters need not be read.
+    names = (name for name, value in options.items() if _is_number(value) and (value or name != "weight_decay"))
+    numbers, others = split(tuple(names))
     if (key := (factory, others, tuple(numbers))) not in _traceable:
         try:
             _init.eval_shape(factory, numbers, others, x)
@@ -280,8 +288,17 @@ def _init(factory: Factory, numbers: dict[str, Any], others: Options, x: PyTree)
     return _made(factory, {**numbers, **dict(others)}).init(x)
 
 
-@functools.partial(jax.jit, static_argnums=(0, 2), donate_argnames="state")
+@functools.partial(jax.jit, static_argnums=(0, 2), donate_argnames=("state", "spent"), keep_unused=True)
 def _update(
-    factory: Factory, numbers: dict[str, Any], others: Options, slopes: PyTree, state: Any, x: PyTree, extra: Any
+    factory: Factory,
+    numbers: dict[str, Any],
+    others: Options,
+    state: Any,
+    spent: PyTree,
+    slopes: PyTree,
+    x: PyTree,
+    extra: Any,
 ) -> tuple[Any, Any]:
-    return _made(factory, {**numbers, **dict(others)}).update(slopes, state, x, **extra)
+    """The next state and the updates, in the memory of `state` and of the `spent` updates: XLA pairs them in order."""
+    updates, after = _made(factory, {**numbers, **dict(others)}).update(slopes, state, x, **extra)
+    return after, updates

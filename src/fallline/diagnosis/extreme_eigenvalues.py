@@ -28,6 +28,7 @@ _INTERVAL = 3  # steps between two looks at the eigenvalues
 _EQUAL = 100  # rounding errors up to which two eigenvalues are one
 _FAINT = 1e-3  # the part of a copy in the first vector, relative to what is usual, is below this at first
 _WEAK = 0.03  # and later still below this part of its original's
+_BOTH_ENDS = 12  # steps before the smallest eigenvalue is trusted: at first the many zeros of a network pose as it
 _COSTLY = 10**5  # from so many entries on, a product costs far more than a look at the eigenvalues
 _follow = jax.jit(follow_lanczos)
 _follow_in_place = jax.jit(follow_lanczos, donate_argnames="run")
@@ -73,7 +74,7 @@ def extreme_eigenvalues(
         run = (_follow if held else _follow_in_place)(run, product(run.current))
         steps = int(run.steps)
         ended = steps == most or not bool(run.alive)
-        if ended or steps >= _INTERVAL and steps % interval == 0:
+        if ended or steps >= (_BOTH_ENDS if smallest else _INTERVAL) and steps % interval == 0:
             values, errors, weights = _distinct(run)
             top, bottom, size = slice(len(values) - largest, None), slice(0, smallest), np.max(np.abs(values))
             close = all(errors[top] <= tolerance * np.abs(values[top])) and all(errors[bottom] <= tolerance * size)

@@ -222,11 +222,13 @@ class TorchModel(Model):
                     return None
                 if not value.requires_grad:
                     return np.zeros(self.size, self.dtype)
-                slopes.extend(torch.autograd.grad(value, parameters, create_graph=True, allow_unused=True))
-                if not self._is_inspected and _has_node(slopes, _NO_DERIVATIVE):
+                found = torch.autograd.grad(value, parameters, create_graph=True, allow_unused=True)
+                if not self._is_inspected and _has_node(found, _NO_DERIVATIVE):
                     return None
-                self._is_inspected = True
-            pairs = [(g, u) for g, u in zip(slopes, self.pieces(v), strict=True) if g is not None and g.requires_grad]
+                self._is_inspected, edge = True, torch.autograd.graph.get_gradient_edge
+                slopes.extend(edge(g) if g is not None and g.requires_grad else None for g in found)
+                del found  # only their graph is needed
+            pairs = [(g, u) for g, u in zip(slopes, self.pieces(v), strict=True) if g is not None]
             if not pairs:
                 return np.zeros(self.size, self.dtype)
             outputs, along = zip(*pairs, strict=True)
