@@ -56,6 +56,7 @@ def test_absent_months_are_counted():
         ("date,v\n2024-01-01,1\n2024-01-08,2\n2024-01-15,\n2024-01-22,3", "2024-01-29", "1 week is absent"),
         ("t,v\n0,1\n1,2\n2.6,3", "3.6", "not evenly spaced"),
         ("day,v\n30,1\n31,2\n1,3", "4", "does not order the rows"),
+        ("sales\n1\n\n2\n3\n\n", "4", "without a value of sales: line 3"),
         ("sales\n1,0\n2,0\n3,0", "4", "order of the file"),
     ],
 )
@@ -63,6 +64,11 @@ def test_the_order_and_the_next_time(text, following, note, file):
     series = read_series(read_table(file(text)))
     assert series.values.tolist() == [1, 2, 3]
     assert in_words(series.following(1)) == [following] and note in str(series.reading)
+
+
+def test_a_table_of_times_alone_is_refused(file):
+    with pytest.raises(InputError, match="also a column of values"):
+        read_series(read_table(file(",date\n0,2024-01-01\n1,2024-01-02")))
 
 
 def test_weekends_are_no_gaps(file):

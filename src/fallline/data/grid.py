@@ -152,8 +152,8 @@ def _parse(data: bytes, start: int, layout: Layout, width: int) -> Grid:
         for place, column in enumerate(columns):
             column = pc.replace_substring_regex(column, r'^ +"(.*)" *$', r"\1") if quoted else column
             columns[place] = pc.utf8_trim_whitespace(column)
-    # Arrow fills a blank line with empty cells.
-    if pc.min(pc.binary_length(columns[0])).as_py() == 0 and data.find(b"\n\n", start) >= 0:
+    # Arrow fills a blank line with empty cells. In a single column it is a missing value.
+    if width > 1 and pc.min(pc.binary_length(columns[0])).as_py() == 0 and data.find(b"\n\n", start) >= 0:
         text = np.frombuffer(data, np.uint8)[start:]
         ends = np.flatnonzero(text == ord("\n"))
         widths[np.isin(lines, layout.first + np.flatnonzero(np.diff(ends, prepend=-1) == 1))] = 0
@@ -173,7 +173,7 @@ def _parquet(data: bytes, file: str, argument: str) -> Grid:
         _check_cells(argument, file, opened.metadata.num_rows, opened.metadata.num_columns)
         table = opened.read(use_threads=False)
         described = table.schema.pandas_metadata or {}
-    except (pa.ArrowException, OSError, UnicodeError) as error:
+    except (pa.ArrowException, OSError, ValueError) as error:
         raise InputError(argument, f"{file}, which is damaged", f"a Parquet file ({error})") from None
     index = [name for name in described.get("index_columns", ()) if name in table.column_names]
     places = sorted(range(table.num_columns), key=lambda place: table.column_names[place] not in index)

@@ -113,7 +113,7 @@ def find_layout(rows: Sequence[Row], delimiter: str, options: TableOptions) -> L
 
 
 class _Sample:
-    """The first rows of a file, and the form that most of them have. Later rows count more than a preamble does."""
+    """The first rows of a file, and the form that most of them have."""
 
     def __init__(self, rows: Sequence[Row], delimiter: str, options: TableOptions):
         self.rows, self.delimiter, self.options = rows, delimiter, options
@@ -125,13 +125,13 @@ class _Sample:
         valued = self.last_table(valued)
         widths = Counter[int]()
         for i in valued or self.below:
-            widths[len(rows[i].cells)] += (i + 1) * (2 if self.kinds[i].count("value") > 1 else 1)
+            widths[len(rows[i].cells)] += self.weight(i)
         self.width = max(widths, key=lambda width: widths[width], default=1)
         votes = Counter[int]()
         for i in valued:
             for place, found in enumerate(self.kinds[i] if len(rows[i].cells) == self.width else ()):
                 if place or not self.is_comment(i):
-                    votes[place] += (i + 1) * ((found == "value") - (found == "text"))
+                    votes[place] += self.weight(i) * ((found == "value") - (found == "text"))
         self.numeric = sorted(place for place, vote in votes.items() if vote > 0)
         self.typical = [i for i in valued if len(rows[i].cells) == self.width and self.is_clean(i) and self.has(i)]
 
@@ -144,6 +144,11 @@ class _Sample:
             return valued
         above, below = (sum("text" in self.kinds[i] for i in part) / len(part) for part in parts)
         return parts[1] if above > 0.5 > 5 * below else valued
+
+    def weight(self, i: int) -> int:
+        """Later rows count more than a preamble, and rows of values more than a name with its value."""
+        several = self.kinds[i].count("value") > 1
+        return (i + 1) * (1 if not several else 2 if "text" in self.kinds[i] else 4)
 
     def has(self, i: int, what: Kind = "value") -> int:
         """The number of the row's cells of this kind in the numeric columns."""
@@ -218,7 +223,7 @@ class _Sample:
         typical = set(self.typical)
         body = [i for i in self.below if i in typical or not self.is_comment(i)]
         runs = [list(run) for is_data, run in itertools.groupby(body, self.is_data) if is_data]
-        at = max(range(len(runs)), key=lambda k: sum(i + 1 for i in runs[k] if i in typical))
+        at = max(range(len(runs)), key=lambda k: sum(self.weight(i) for i in runs[k] if i in typical))
         for k in reversed(range(at)):
             count, between = len(typical.intersection(runs[k])), range(runs[k][-1] + 1, runs[k + 1][0])
             apart = any(self.is_blank(i) for i in between) and any(self.is_header(i) for i in between)
@@ -227,7 +232,7 @@ class _Sample:
             at = k if count else at
         run = runs[at]
         before = [i for i in body if i < run[0]]
-        if len(before) > 1 and self.is_header(before[-2]) and self.has_labels_of_data(before[-1]):
+        if len(before) > 1 and self.is_header(before[-2]) and self.is_faulty(before[-1]):
             return before[-1]
         if before and self.is_header(before[-1]) and not self.is_clean(run[0]) and self.is_numbered(run[0]) is None:
             # A faulty first row is data, unless most of it is names.
@@ -236,9 +241,11 @@ class _Sample:
         blanks = [k for k in range(1, min(len(run), 30)) if self.is_numbered(run[k]) and run[k] > run[k - 1] + 1]
         return run[blanks[0] if blanks else start]
 
-    def has_labels_of_data(self, i: int) -> bool:
-        """Whether a row has the same words in its columns of text as rows of data have."""
+    def is_faulty(self, i: int) -> bool:
+        """Whether a row without values is data: it has the labels of other rows, or only cells such as `<0.5`."""
         cells = self.rows[i].cells
+        if all(re.match(r"(?:[<>~≈]|ca\.) ?\d", cell) for cell in cells):
+            return True
         places = [place for place in range(min(self.width, _CELLS)) if place not in self.numeric]
         if len(cells) != self.width or not any(cells[place] for place in places):
             return False

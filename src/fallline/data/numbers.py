@@ -120,7 +120,8 @@ def _by_patterns(
             raise AmbiguousError(row)
         shown = {mark}
         if not decimal and (mark != cell[-4] or mark == "," or delimiter == ";"):
-            note = f"{cell} is read as {cell.replace(cell[-4], '.' * (mark == cell[-4]))} (--decimal)"
+            meant = "has three decimals" if mark == cell[-4] else f"is read as {cell.replace(cell[-4], '')}"
+            note = f"{cell} {meant} (--decimal {'comma' if mark == '.' else 'point'} if not)"
     values = np.full(len(column), np.nan)
     for mark in shown or {"."}:
         text = pc.replace_substring(pc.replace_substring(column, "," if mark == "." else ".", ""), ",", ".")
@@ -133,9 +134,9 @@ def _decided(sign: str, column: Any, shown: set[str], delimiter: str) -> str | N
     """The decimal separator of a column with cells such as 1,303, whose `sign` is the comma; None if it is open."""
     if shown:
         return next(iter(shown)) if len(shown) == 1 else None
-    hundreds = matches(column, r"^[-+]?[1-9]\d\d$").any()  # 697 and 997 beside 1,303
     if sign == ".":
-        return None if hundreds and delimiter != "," else "."
+        return None if delimiter != "," and matches(column, r"^[-+]?[1-9]\d\d?$").any() else "."
+    hundreds = matches(column, r"^[-+]?[1-9]\d\d$").any()  # 697 and 997 beside 1,303
     return "." if hundreds else "," if delimiter == ";" else None
 
 

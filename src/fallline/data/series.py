@@ -51,7 +51,10 @@ def read_series(table: Table, column: str | None = None, time: str | bool | None
     )
     if name is None:
         others = [name for name in reversed(table.names) if name not in (*clocks, table.index)]
-        name = next((name for name in others if table.kind(name) == "numbers"), others[0] if others else clocks.pop())
+        if not others:
+            got = f"{table.file} with only the columns {listed(table.names)}"
+            raise InputError(table.argument, got, "also a column of values, or --option column=NAME")
+        name = next((name for name in others if table.kind(name) == "numbers"), others[0])
     kinds = {clock: table.kind(clock) for clock in clocks}
     texts = [clock for clock in clocks[1:] if kinds[clock] == "text"]
     dates = [clock for clock in clocks if kinds[clock] == "dates"]
