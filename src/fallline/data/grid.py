@@ -149,15 +149,19 @@ def _parse(data: bytes, start: int, layout: Layout, width: int) -> Grid:
             layout.notes.append(f"a quoted cell runs from line {lines[at]} to line {lines[at] + breaks[at]}")
     spaced = layout.delimiter != " " and any(data.find(mark, start) >= 0 for mark in (b" ", b"\xa0"))
     if spaced or (layout.delimiter != "\t" and data.find(b"\t", start) >= 0):
-        for place, column in enumerate(columns):
-            column = pc.replace_substring_regex(column, r'^ +"(.*)" *$', r"\1") if quoted else column
-            columns[place] = pc.utf8_trim_whitespace(column)
+        columns = [pa.chunked_array([_trimmed(part, quoted) for part in one.chunks], pa.string()) for one in columns]
     # Arrow fills a blank line with empty cells. In a single column it is a missing value.
     if width > 1 and pc.min(pc.binary_length(columns[0])).as_py() == 0 and data.find(b"\n\n", start) >= 0:
         text = np.frombuffer(data, np.uint8)[start:]
         ends = np.flatnonzero(text == ord("\n"))
         widths[np.isin(lines, layout.first + np.flatnonzero(np.diff(ends, prepend=-1) == 1))] = 0
     return Grid(columns, lines, widths, layout, [])
+
+
+def _trimmed(cells: Any, quoted: bool) -> Any:
+    """The cells without spaces around them or their quotes. Cells that have none are not kept twice."""
+    found = pc.utf8_trim_whitespace(pc.replace_substring_regex(cells, r'^ +"(.*)" *$', r"\1") if quoted else cells)
+    return cells if found.equals(cells) else found
 
 
 def _transposed(rows: Sequence[Sequence[str]], width: int) -> list[Any]:

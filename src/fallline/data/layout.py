@@ -76,7 +76,12 @@ def sniff(lines: Sequence[str], options: TableOptions) -> Layout:
         return find_layout(split(lines, given), given, options)
     sample = "\n".join(lines)
     marks = [mark for mark in "\t;| ," if mark in sample or (mark == " " and "\t" in sample)]
-    found = {mark: find_layout(split(lines, mark), mark, options) for mark in (*marks, _NONE)}
+    found: dict[str, Layout] = {}
+    for mark in (*marks, _NONE):
+        found[mark] = layout = find_layout(split(lines, mark), mark, options)
+        everywhere = layout.support >= 0.45 * len(lines) ** 2  # nine tenths of the lines, by their weights
+        if everywhere and layout.width > 1 and not layout.text and _has_fitting_header(layout):
+            return layout
     most = max(layout.support for layout in found.values())
     if not most:  # no values at all
         return next(layout for mark, layout in found.items() if mark != " ")
