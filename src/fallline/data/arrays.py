@@ -37,7 +37,11 @@ def read_arrays(path: Path | str, argument: str, expected: str, single: str) -> 
                 for member in members:
                     with archive.open(member) as inner:
                         name = member.filename.removesuffix(".npy")
-                        arrays[name] = _array(inner, member.file_size, path, argument, expected)
+                        is_array = inner.read(6) == np.lib.format.MAGIC_PREFIX
+                        inner.seek(0)
+                        # Any other member counts as text, which is refused only where numbers are needed.
+                        found = _array(inner, member.file_size, path, argument, expected) if is_array else np.array("")
+                        arrays[name] = found
                 return arrays
     except InputError:
         raise
