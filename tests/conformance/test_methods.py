@@ -22,7 +22,23 @@ TESTS = Path(__file__).resolve().parent.parent
 KINDS_RUN = ("solver", "transformation", "round")
 RUNNABLE = [name for name, row in catalog().items() if row.kind in KINDS_RUN or name in CASES]
 # Claims whose verdict at the scale "smoke" differs from that of their evidence, which is measured at "small".
-AT_SMOKE_SCALE = {}
+AT_SMOKE_SCALE = {
+    "batch-size-learning-rates/learner": "reproduced",
+    "byzantine-pgd/usual-attacks": "reproduced",
+    "deep-conjugate-direction/poisson": "not reproduced",
+    "diff2/beats-dp-gd": "reproduced",
+    "fed-curricula/order-of-clients": "not reproduced",
+    "freenet/map": "not reproduced",
+    "last-iterate/composite": "inconclusive",
+    "lv-hba/support-vectors": "not reproduced",
+    "network-lasso/detection": "reproduced",
+    "notears-topo/random-graphs": "reproduced",
+    "phase-synchronization/global-maximum": "not reproduced",
+    "random-init-phase-retrieval/stages": "reproduced",
+    "robust-training/alike": "reproduced",
+    "subgm-robust-recovery/noise": "reproduced",
+    "transformers-as-svm/several-tokens": "reproduced",
+}
 
 
 @pytest.fixture(autouse=True)
@@ -67,6 +83,7 @@ def test_the_claims_are_complete(name):
 
 
 @pytest.mark.release
+@pytest.mark.filterwarnings("ignore:X. (the errors of|in these units) column:UserWarning")  # some data are uneven
 @pytest.mark.optimized
 @pytest.mark.parametrize(
     ("name", "index"), [(name, i) for name, row in catalog().items() for i in range(len(claims_of(row)))]
