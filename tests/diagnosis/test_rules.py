@@ -10,6 +10,7 @@ from fallline.diagnosis.diagnose import Diagnosis, LayerReport, Trial
 from fallline.diagnosis.evidence import (
     AS_IT_IS,
     FASTER,
+    FASTEST,
     LARGER,
     NO_DECAY,
     ONE_BATCH,
@@ -118,6 +119,7 @@ CASES = {
     "at chance, and one batch is memorized": ({"losses": STUCK, "remedies": {ONE_BATCH: 0.2}}, [LABELS]),
     "at chance, and not even one batch": ({"losses": STUCK, "remedies": {ONE_BATCH: 1}}, [NOTHING]),
     "at chance, unlike new weights": ({"losses": STUCK, "revived": FRESH, "remedies": {ONE_BATCH: 0.2}}, [START]),
+    "at chance, until the rate is far higher": ({"losses": STUCK, "remedies": {FASTEST: 0.5}}, [LOW]),
     "collapsed by large steps": ({"losses": STUCK, "revived": (1, 1, 0.5)}, [HIGH]),
 }
 
@@ -137,7 +139,7 @@ def test_the_findings_in_any_unit_of_the_loss(case):
         ({"losses": (0.004,) * 4 + (0.9,), "penalty": 0.05}, False),
         ({"penalty": 0.03}, False),
         ({"penalty": 0.06}, True),
-        ({"losses": CREEPING, "penalty": 0.06}, False),
+        ({"losses": (0.6, 0.59, 0.6, 0.59, 0.5), "penalty": 0.06}, False),
         ({"penalty": 0.06, "shift": -2}, True),
         ({"losses": STUCK, "penalty": 1e-4}, True),
     ],

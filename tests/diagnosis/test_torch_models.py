@@ -235,6 +235,17 @@ def test_a_detached_layer_and_one_outside_the_optimizer_are_named():
     assert found.verdict == "no update" and "add them to the optimizer" in str(found)
 
 
+def test_labels_that_the_loss_ignores_are_not_called_unrelated():
+    model, (_, batches) = nn.Linear(4, 4), perceptron()
+
+    def reconstruction(model, batch):
+        return F.mse_loss(model(batch[0]), batch[0])
+
+    optimizer = train(model, batches * 10, torch.optim.SGD(model.parameters(), 0.3), reconstruction)
+    found = fl.diagnose(reconstruction, model, batches, optimizer, steps=5)
+    assert found.verdict == "nothing wrong" and found.dependence is None
+
+
 def test_trials_clip_gradients_as_the_loop_does():
     model, batches = perceptron()
 

@@ -108,6 +108,9 @@ def test_a_layer_without_a_bound_is_named():
     with pytest.raises(fl.InputError, match=r"the layer 1 \(LayerNorm\)"):
         fl.networks.lipschitz_bound(perceptron(lambda: nn.LayerNorm(8)), (4,))
 
+    with pytest.raises(fl.InputError, match=r"the layer 1 \(GroupNorm\)"):
+        fl.networks.lipschitz_bound(nn.Sequential(nn.Conv2d(3, 2, 3), nn.GroupNorm(1, 2)), (6, 6))
+
     class Aliasing(nn.Linear):
         def forward(self, x):
             y = super().forward(x)

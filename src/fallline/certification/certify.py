@@ -23,7 +23,7 @@ from __future__ import annotations
 import dataclasses
 import time
 from collections.abc import Callable
-from contextlib import closing, nullcontext
+from contextlib import closing
 from typing import Any, NamedTuple
 
 import equinox as eqx
@@ -48,14 +48,13 @@ from ..core.setup import check_key
 from .bounds import Box, flat_bounds
 from .constraint_manifold import Surface
 from .examination import Examination, Finding, Settings, Subject
-from .large_models import first_test, slope_of, slope_of_module
+from .large_models import first_test, is_large, precision_of, problem_of_module, slope_of, slope_of_module
 from .scaling import Rescaled, equilibrate, in_user_units
 from .stages import judge, small_hessian
 
 __all__ = ["Certified", "Limits", "certified", "certify", "escape", "full_precision"]
 
 DENSE_LIMIT = 2000  # with up to so many real coordinates the whole Hessian is computed
-_MANY_ARRAYS, _LARGE = 8, 200_000  # beyond both, in arrays and in coordinates, a point counts as a large network
 _MINIMA = (Verdict.LOCAL_MINIMUM, Verdict.MINIMUM_MODULO_SYMMETRY, Verdict.GLOBAL_MINIMUM)
 _DECIDED = (Verdict.STRICT_SADDLE, *_MINIMA)
 # From which ratio of the variables' units the tests run again, after a decided verdict and after any other.
@@ -153,7 +152,7 @@ def certify(
         raise InputError("x", "a traced value", "concrete arrays: certify runs outside jit")
     point, is_free = x, lower is None and upper is None and constraints is None
     if is_torch_module(x):
-        problem, args, has_aux = _of_module(problem, x, args, has_aux), (), False
+        problem, args, has_aux = problem_of_module(problem, x, args, has_aux), (), False
         point = problem.start
     if isinstance(problem, TorchProblem) and is_free:
         model = problem.model
@@ -161,35 +160,15 @@ def certify(
             tolerance = limits.tolerance_in(model.dtype)
             if early := first_test(slope_of_module(problem, point), x, tolerance, seconds, clock):
                 return early
-    with full_precision(), _precision_of(problem):
+    with full_precision(), precision_of(problem):
         prepared = prepare_problem(problem, point, args=args, has_aux=has_aux, constraints=constraints)
-        if is_free and _is_large(prepared.x) and not isinstance(problem, TorchProblem | Constrained):
+        if is_free and is_large(prepared.x) and not isinstance(problem, TorchProblem | Constrained):
             tolerance = limits.tolerance_in(trees.real_dtype(prepared.x))
             with host_errors():
                 if early := first_test(slope_of(prepared), x, tolerance, seconds, clock):
                     return early
         found = certified(prepared, *flat_bounds(lower, upper, prepared.x), limits, clock)
     return dataclasses.replace(found.certificate, x=x)
-
-
-def _of_module(loss: Any, module: Any, args: tuple, has_aux: bool) -> TorchProblem:
-    if isinstance(loss, TorchProblem) or not callable(loss):
-        raise InputError("problem", type(loss).__name__, "a function of the module that returns a scalar tensor")
-    function: Any = loss
-    return TorchProblem(module, lambda module: function(module, *args)[0] if has_aux else function(module, *args))
-
-
-def _precision_of(problem: Any) -> Any:
-    """A module of 64 bits keeps them, whatever JAX is set to."""
-    return (
-        jax.enable_x64(True)
-        if isinstance(problem, TorchProblem) and problem.model.dtype == np.float64
-        else nullcontext()
-    )
-
-
-def _is_large(point: PyTree) -> bool:
-    return len(jax.tree.leaves(point)) > _MANY_ARRAYS and trees.flat_size(point) > _LARGE
 
 
 def certified(prepared: Prepared, lower: Any, upper: Any, limits: Limits, clock: float) -> Certified:
@@ -268,7 +247,7 @@ def _unconstrained(prepared: Prepared, rounding: float, settings: Settings) -> _
 
     def examined(of: Prepared) -> _Examined:
         # The search for arrays that grow forever holds two vectors for each array.
-        subject = Subject(of.problem, of.x, rounding, lambda: _tangents(prepared), has_names=not _is_large(of.x))
+        subject = Subject(of.problem, of.x, rounding, lambda: _tangents(prepared), has_names=not is_large(of.x))
         return _examined(subject, settings)
 
     point = prepared.x

@@ -8,21 +8,48 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any, NamedTuple
 
+import jax
 import numpy as np
+from jaxtyping import PyTree
 
 from ..core import trees
 from ..core.calls import Calls
 from ..core.certificate import Certificate, Verdict
+from ..core.errors import InputError
 from ..core.models.torch_problem import TorchProblem
 from ..core.prepared import Prepared
 from .newton_step import first_order
 
-__all__ = ["Slope", "first_test", "slope_of", "slope_of_module"]
+__all__ = ["Slope", "first_test", "is_large", "precision_of", "problem_of_module", "slope_of", "slope_of_module"]
 
+_MANY_ARRAYS, _LARGE = 8, 200_000  # beyond both, in arrays and in coordinates, a point counts as a large network
 _FIRST, _SHORTER = 0.4, 0.25  # the decrease that the first step aims at, relative to |f|; and of each further one
 _LINEAR = 0.2, 2.0  # a decrease within these multiples of the predicted one is due to the gradient
+
+
+def problem_of_module(loss: Any, module: Any, args: tuple, has_aux: bool) -> TorchProblem:
+    """The problem `loss(module, *args)`."""
+    if isinstance(loss, TorchProblem) or not callable(loss):
+        raise InputError("problem", type(loss).__name__, "a function of the module that returns a scalar tensor")
+    function: Any = loss
+    return TorchProblem(module, lambda module: function(module, *args)[0] if has_aux else function(module, *args))
+
+
+def precision_of(problem: Any) -> Any:
+    """A module of 64 bits keeps them, whatever JAX is set to."""
+    return (
+        jax.enable_x64(True)
+        if isinstance(problem, TorchProblem) and problem.model.dtype == np.float64
+        else nullcontext()
+    )
+
+
+def is_large(point: PyTree) -> bool:
+    """Whether a point has as many arrays and coordinates as a network."""
+    return len(jax.tree.leaves(point)) > _MANY_ARRAYS and trees.flat_size(point) > _LARGE
 
 
 class Slope(NamedTuple):

@@ -10,6 +10,7 @@ from .result import Diagnosis, LayerReport, Trial
 
 AS_IT_IS, SLOWER, FASTER, LARGER = "as it is", "a tenth of the rate", "ten times the rate", "eight times the batch"
 NO_DECAY, UPDATED, RESCALED = "without weight decay", "with all weights updated", "with rescaled weights"
+FASTEST = "a hundred times the rate"
 STANDARDIZED, ONE_BATCH = "with standardized inputs, from new weights", "on one batch alone"
 
 # "measured": on planted faults, by the benchmarks `planted_faults` and `planted_faults_torch`.
@@ -22,6 +23,7 @@ USUAL_BATCH = 32  # smaller ones are to blame with a quarter of that noise (Beng
 MATTERS = 0.02  # of the loss of a network whose weights are all 0: smaller gains are no fault (measured)
 TRACE = 0.005  # of the same: a smaller dependence on the inputs is none (measured)
 REGAINED = 0.07  # of the same: a trial gains more where a rate or a batch does harm (measured)
+LITTLE = 0.25  # of the same: a training that ends with a smaller gain gets all trials (measured)
 LINEAR = 3.0  # times as far down with ten times the rate; 10 where the loss is linear in the step
 HEAVY = 0.2  # weight decay as a penalty, as a part of the loss (measured)
 COSTLY = 0.08  # the same, as a part of what a training that has leveled off has gained (measured)
@@ -54,7 +56,10 @@ def has_learned(found: Diagnosis, loss: Estimate, dependence: Estimate | None) -
     margin = MATTERS * scale_of(found)
     if dependence is None:
         return loss.value < found.uninformed - margin
-    return exceeds(found, dependence, MATTERS, 3) and loss.value <= found.uninformed + margin
+    # With its frozen part, as under adapters, the network of zeros may be a good model itself.
+    return exceeds(found, dependence, MATTERS, 3) and loss.value < found.uninformed + (
+        margin if found.frozen else -margin
+    )
 
 
 def learns(found: Diagnosis, trial: Trial) -> bool:
@@ -69,6 +74,14 @@ def is_learning(found: Diagnosis) -> bool:
     """Whether the model has learned something, or does so in the unchanged trial."""
     trial = found.trials.get(AS_IT_IS)
     return has_learned(found, found.loss, found.dependence) or trial is not None and learns(found, trial)
+
+
+def is_stuck(found: Diagnosis) -> bool:
+    """Whether the model is not learning, or has come to rest not far below the network of zeros."""
+    if not is_learning(found) or AS_IT_IS not in found.trials:
+        return not is_learning(found)
+    now, then, scale = found.trials["now"].loss.value, found.trials[AS_IT_IS].loss.value, scale_of(found)
+    return now - then < MATTERS * scale and found.uninformed - found.loss.value < LITTLE * scale
 
 
 def weights_of(layers: Sequence[LayerReport]) -> Sequence[LayerReport]:

@@ -84,7 +84,8 @@ class Examination:
         assert slopes is not None
         some = range(min(len(slopes.losses), 128))
         self._note(uninformed=measuring.uninformed(training, self.held))
-        self._note(dependence=measuring.dependence(training, training.x, some, slopes.losses[: len(some)]))
+        if measuring.has_labels(training):
+            self._note(dependence=measuring.dependence(training, training.x, some, slopes.losses[: len(some)]))
         self._seen = layers.seen(training, slopes)
         if not (able := layers.able(training, self._seen)).any():
             expected = (
@@ -138,13 +139,18 @@ class Examination:
             self._try(named.RESCALED, self._after(training.begun(layers.rescaled(training))))
         if unevenness(training.batches)[0] >= UNEVEN:
             self._try_standardizing()
-        worst, is_open = named.most_dead(self.found.layers), not causes(self.found, training)
-        is_stuck = is_open and not named.is_learning(self.found)
+        is_open = not causes(self.found, training)
+        if is_open and not named.is_learning(self.found):  # on a plateau ten times the rate may not show anything
+            self._try(named.FASTEST, self._after(training.run, scale=100.0))
+            is_open = not causes(self.found, training)
+        worst = named.most_dead(self.found.layers)
+        is_stuck = is_open and named.is_stuck(self.found)
         if blocking_layer(self.found) or is_open and not is_stuck and worst.dead >= named.KILLED * max(worst.units, 1):
             dead = np.unpackbits(self._dead)[: training.size].view(bool)
             self._try_rates(training.begun(layers.renewed(training, dead)), "revived")
         elif is_stuck:
             self._try_rates(training.begun(layers.renewed(training)), "revived")
+        if is_stuck and not named.is_learning(self.found):
             x = trials.follow(training, training.run, self.steps, [0])
             before = measuring.losses(training, training.x, [0])
             self._add(named.ONE_BATCH, trials.judged(training, x, self.steps, [0], before, True)[0])

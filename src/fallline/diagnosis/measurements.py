@@ -19,6 +19,7 @@ __all__ = [
     "estimate",
     "gain",
     "gradients",
+    "has_labels",
     "losses",
     "noise_ratio",
     "reacting",
@@ -154,6 +155,18 @@ def uninformed(training: Training, batches: Sequence[int]) -> float:
     return float(found if np.isfinite(found) else losses(training, training.x, batches).mean())
 
 
+def has_labels(training: Training) -> bool:
+    """Whether the loss reads what is taken for labels. That of an autoencoder ignores those of its loader."""
+    for i, batch in enumerate(training.batches):
+        if (shuffled := mismatched(batch, i)) is not None:
+            control = training.with_batches([shuffled] * (i + 1))
+            try:
+                return not np.array_equal(control.gradient(training.x, i)[1], training.gradient(training.x, i)[1])
+            except InputError:  # they cannot be shuffled alone
+                return False
+    return False
+
+
 def dependence(training: Training, x: PyTree, batches: Sequence[int], matched: np.ndarray) -> Estimate | None:
     """How much higher than `matched` the loss is with shuffled labels: 0 for a model that does not use its inputs.
 
@@ -165,7 +178,7 @@ def dependence(training: Training, x: PyTree, batches: Sequence[int], matched: n
     control = training.with_batches([shuffled.get(i) for i in range(len(training.batches))])
     try:
         found = losses(control, x, list(shuffled))
-    except InputError:  # what was taken for labels cannot be shuffled alone
+    except InputError:
         return None
     if not np.isfinite(matched).all():
         return Estimate(0.0, 0.0)

@@ -60,7 +60,8 @@ def causes(found: Diagnosis, training: Training) -> list[Finding]:
     is_damaged = layer.dead >= KILLED / 2 * layer.units or found.loss.value >= found.uninformed
     harm = large + decayed if is_damaged else decayed + large
     small = [] if large else slow(found)  # what large steps have damaged, larger ones may move faster: no advice
-    return [*first, *_no_update(found, training), *_copies(found, training), *start, *harm, *small, *_curvature(found)]
+    copies = [] if decayed else _copies(found, training)  # decay makes units alike
+    return [*first, *_no_update(found, training), *copies, *start, *harm, *small, *_curvature(found)]
 
 
 def _no_gradient(found: Diagnosis, training: Training) -> list[Finding]:

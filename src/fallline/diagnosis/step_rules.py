@@ -12,6 +12,7 @@ from .evidence import (
     COSTLY,
     DEAD,
     FASTER,
+    FASTEST,
     GROWN,
     HALVED,
     HEAVY,
@@ -31,7 +32,7 @@ from .evidence import (
     USUAL_BATCH,
     exceeds,
     helps,
-    is_learning,
+    is_stuck,
     learns,
     most_dead,
     scale_of,
@@ -168,13 +169,13 @@ def _cause(found: Diagnosis, said: str, is_noise: bool, value: float, threshold:
 
 
 def heavy_decay(found: Diagnosis) -> bool:
-    """Whether weight decay is strong enough to try the training without it."""
+    """Whether weight decay is worth a trial. Where it has won, the weights and so the penalty are small."""
     if abs(found.loss.value) < MATTERS * scale_of(found) or not found.penalty or found.penalty < 0:
         return False  # a loss next to 0 has nothing to gain
     least, gained = HEAVY * abs(found.loss.value), found.uninformed - found.loss.value
     if found.trials and gained > REGAINED * scale_of(found) and not slow(found):
         least = min(least, COSTLY * gained)  # on noisy data most of the loss stays, whatever one does
-    return found.penalty > max(least, MATTERS * scale_of(found)) or not is_learning(found)
+    return found.penalty > max(least, MATTERS * scale_of(found)) or is_stuck(found)
 
 
 def decay(found: Diagnosis) -> list[Finding]:
@@ -200,7 +201,11 @@ def slow(found: Diagnosis) -> list[Finding]:
         said = f"the rate is 0 or next to it, as at the end of a schedule; small steps of Adam lower the loss by {gain}"
         return [Finding("learning rate too low", said, "raise the learning rate", gain.value, least, MEASURED)]
     times = (start - fast) / (start - usual) if start > usual else np.inf
-    if gain.value <= (2 if has_slope else 3) * gain.error or times < LINEAR or fast >= start:
+    if helps(found, FASTEST) and learns(found, trial := found.trials[FASTEST]):
+        said = f"the model begins to learn only with {FASTEST}: the loss is then {trial.gain} lower"
+        advice, least = "raise the learning rate, thirty to a hundred times", MATTERS * scale_of(found)
+        return [Finding("learning rate too low", said, advice, trial.gain.value, least, MEASURED)]
+    if gain.value <= (2 if has_slope else 3) * gain.error or times < LINEAR or start - fast <= gain.error:
         return []
     said = f"with ten times the rate the loss falls {times:.2g} times as far in {found.steps} steps"
     if times == np.inf:

@@ -42,13 +42,11 @@ import numpy as np
 import optax
 from jaxtyping import Array, Bool, Float, Int, PyTree
 
-from ..core import inputs, models, trees
+from ..core import models, trees
 from ..core.errors import InputError, check_choice, check_count, check_fraction, is_traced
 from ..core.setup import check_key
-from ..core.tracing.marks import Operation, follow
-from ..parts.dense import as_network
 from ..parts.selection import largest_of_all
-from .torch_products import uses_in_module
+from .multiplications import uses_in_jax, uses_in_module
 
 __all__ = ["PrunedLayer", "PrunedModel", "gradual_pruning", "masked", "prune"]
 
@@ -159,7 +157,7 @@ def prune(
         uses = counts and {name: np.broadcast_to(counts.get(name, 0.0), a.shape) for name, a in point.items()}
     else:
         pruned = jax.tree.map(lambda a, m: jnp.where(m, a, 0), point, mask)
-        uses = None if x is None else _uses(rebuild, point, _one_input(x))
+        uses = None if x is None else uses_in_jax(rebuild, point, x)
     return PrunedModel(rebuild(pruned), mask, _census(chosen, masks, uses))
 
 
@@ -333,34 +331,6 @@ def _counts(shares: np.ndarray, sizes: np.ndarray, keep: int) -> list[int]:
 
 
 # ---- what is left ----------------------------------------------------------------------------------
-
-
-def _one_input(x: Any) -> Array:
-    """Tokens stay whole numbers."""
-    if getattr(x, "size", 0) and np.issubdtype(getattr(x, "dtype", float), np.integer):
-        return jnp.asarray(x)
-    return jnp.asarray(inputs.as_floats("x", x, "one input"))
-
-
-def _uses(rebuild: Callable[[PyTree], Any], point: PyTree, x: Array) -> PyTree:
-    """How often each weight is multiplied for one input: the derivative of the sum of all products with ones."""
-
-    def total(point: PyTree) -> Array:
-        sums: list[Array] = []
-
-        def rule(operation: Operation, operands: list[Any], marks: list[Any]) -> tuple[None, bool]:
-            name = operation.name
-            if name in ("scan", "while", "cond"):
-                raise InputError("model", f"a network with the operation {name!r}", "no loops or branches, or no `x`")
-            if name in ("dot_general", "conv_general_dilated", "mul") and None in marks:
-                factors = [jnp.ones_like(a) if mark else a for a, mark in zip(operands, marks, strict=True)]
-                sums.append(jnp.sum(operation.apply(factors)[0], dtype=float))
-            return None, True
-
-        follow(as_network(rebuild(point)), x, True, rule)
-        return sum(sums, start=jnp.zeros(()))
-
-    return jax.jit(jax.grad(total))(point)
 
 
 def _census(chosen: Any, masks: Sequence[Array], uses: PyTree | None) -> tuple[PrunedLayer, ...]:

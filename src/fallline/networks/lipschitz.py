@@ -6,7 +6,6 @@ way: a layer multiplies it by its norm, an activation by its steepest slope, a s
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import functools
 import itertools
@@ -37,21 +36,8 @@ _SLOPES: dict[str, float] = {
     "erf": 2 / math.sqrt(math.pi),
 }
 _ELEMENTWISE = {
-    *(
-        "add",
-        "sub",
-        "mul",
-        "div",
-        "neg",
-        "abs",
-        "max",
-        "min",
-        "integer_pow",
-        "square",
-        "select_n",
-        "convert_element_type",
-    ),
-    *("exp", "expm1", "log1p", "tanh", "logistic", "erf", "erfc", "ge", "gt", "le", "lt", "ne", "copy", "copy_p"),
+    *("add", "sub", "mul", "div", "neg", "abs", "max", "min", "integer_pow", "square", "convert_element_type", "copy"),
+    *("exp", "expm1", "log1p", "tanh", "logistic", "erf", "erfc", "ge", "gt", "le", "lt", "ne", "select_n", "copy_p"),
 }
 _EXPECTED = (
     "dense and convolutional layers, pooling, sums of branches, and the activations ReLU, leaky ReLU, ELU, GELU, SiLU, "
@@ -84,9 +70,12 @@ def _whole_shape(model: Any, network: Any, given: tuple[int, ...]) -> tuple[int,
         return given
     shapes = [shape for k in kernels for shape in ((k[1], *given), (*given, k[2]))]  # OIHW and HWIO
     for shape in dict.fromkeys([given, *shapes, *((1, *shape) for shape in shapes)]):
-        with contextlib.suppress(Exception):
+        try:
             jax.eval_shape(lambda shape=shape: network(jnp.zeros(shape)))
             return shape
+        except Exception as error:
+            if isinstance(error, InputError) and error.__cause__ is None:  # a layer was refused, not the shape
+                raise
     raise InputError("input_shape", given, "height and width that the model takes, or the whole shape of an input")
 
 

@@ -1,22 +1,56 @@
-"""How often a PyTorch module multiplies each of its weights, for the count of multiplications of `prune`."""
+"""How often a network multiplies each of its weights, for the count of `prune`."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
+from jaxtyping import Array, PyTree
 
+from ..core import inputs
 from ..core.errors import InputError, in_one_line
 from ..core.models.tensors import as_tensor, is_tensor, map_arrays, pytorch
 from ..core.models.torch_state import module_kept, random_state_kept
 from ..core.models.torch_translation import running_layers
+from ..core.tracing.marks import Operation, follow
+from ..parts.dense import as_network
 
-__all__ = ["uses_in_module"]
+__all__ = ["uses_in_jax", "uses_in_module"]
 
 _OUTPUT_AXIS = {"linear": 0, "conv1d": 0, "conv2d": 0, "conv3d": 0, "addmm": -1, "matmul": -1, "mm": -1}
 _NO_PRODUCT = ("embedding", "embedding_bag", "add", "cat", "expand", "__getitem__")
+
+
+def _one_input(x: Any) -> Array:
+    """Tokens stay whole numbers."""
+    if getattr(x, "size", 0) and np.issubdtype(getattr(x, "dtype", float), np.integer):
+        return jnp.asarray(x)
+    return jnp.asarray(inputs.as_floats("x", x, "one input"))
+
+
+def uses_in_jax(rebuild: Callable[[PyTree], Any], point: PyTree, x: Any) -> PyTree:
+    """How often each weight is multiplied for one input: the derivative of the sum of all products with ones."""
+    given = _one_input(x)
+
+    def total(point: PyTree) -> Array:
+        sums: list[Array] = []
+
+        def rule(operation: Operation, operands: list[Any], marks: list[Any]) -> tuple[None, bool]:
+            name = operation.name
+            if name in ("scan", "while", "cond"):
+                raise InputError("model", f"a network with the operation {name!r}", "no loops or branches, or no `x`")
+            if name in ("dot_general", "conv_general_dilated", "mul") and None in marks:
+                factors = [jnp.ones_like(a) if mark else a for a, mark in zip(operands, marks, strict=True)]
+                sums.append(jnp.sum(operation.apply(factors)[0], dtype=float))
+            return None, True
+
+        follow(as_network(rebuild(point)), given, True, rule)
+        return sum(sums, start=jnp.zeros(()))
+
+    return jax.jit(jax.grad(total))(point)
 
 
 def uses_in_module(module: Any, x: Any, names: Collection[str]) -> dict[str, float]:
