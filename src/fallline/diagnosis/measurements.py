@@ -26,6 +26,7 @@ __all__ = [
     "uninformed",
 ]
 
+_FEW = {2: 24.7, 3: 3.85, 4: 2.27}  # errors from so few batches are widened by Student's t over z, at 99.5%
 _SKETCH = 8191  # entries of the sketch of a gradient; a prime, so that the rows of no matrix line up
 
 
@@ -182,4 +183,5 @@ def dependence(training: Training, x: PyTree, batches: Sequence[int], matched: n
         return None
     if not np.isfinite(matched).all():
         return Estimate(0.0, 0.0)
-    return estimate(found - matched[[i in shuffled for i in batches]])
+    value, error = estimate(found - matched[[i in shuffled for i in batches]])
+    return Estimate(value, error * _FEW.get(len(found), 1.0))
