@@ -216,3 +216,11 @@ def test_masked_and_missing_entries_are_never_read_as_numbers(x32):
     np.testing.assert_array_equal(inputs.as_floats("y", nullable, "numbers", finite=False)[:, 0], [1, np.nan, 3])
     with pytest.raises(InputError, match="y: got 1 masked entries"):
         inputs.as_floats("y", masked, "numbers")
+
+
+def test_traced_integers_are_not_read(x64):
+    def doubled(count):
+        inputs.warn_if_wrapped(count)
+        return 2 * count
+
+    np.testing.assert_array_equal(jax.vmap(doubled)(np.arange(3)), [0, 2, 4])

@@ -100,6 +100,8 @@ def warn_if_narrowed(tree: PyTree) -> None:
 def warn_if_wrapped(tree: PyTree) -> None:
     """Warn of large integers in arrays that reach JAX without `as_arrays`, such as those that a function captures."""
     for leaf in jax.tree.leaves(tree):
+        if isinstance(leaf, jax.core.Tracer):
+            continue
         columns = [leaf[name] for name in leaf.columns] if _is_foreign(leaf) and hasattr(leaf, "columns") else [leaf]
         for array in (np.asarray(a) for a in columns if str(getattr(a, "dtype", "")).lower() in ("int64", "uint64")):
             if array.dtype.kind in "iu" and _is_wide(array):
