@@ -18,6 +18,7 @@ from jaxtyping import Array, Float, PyTree
 from . import inputs, trees
 from .errors import InputError, guard, is_traced
 from .problem import EmpiricalRisk, FiniteSum, Objective, Problem
+from .residuals import Residuals
 from .squares import LeastSquares
 from .tracing.program import Program, trace
 from .tracing.sums_of_squares import Term
@@ -131,8 +132,8 @@ def bind(
     if type(problem) is FiniteSum:  # a subclass may define its own oracles, which tracing the loss would lose
         return _bind_finite_sum(problem, x, rebuild, needs)
     problem = problem.of_arrays(x, rebuild)
-    shape = guard("problem", problem.label, lambda: jax.eval_shape(problem.value, x))
-    _check_scalar(problem.label, shape)
+    if not isinstance(problem, Residuals):  # which has checked its model
+        _check_scalar(problem.label, guard("problem", problem.label, lambda: jax.eval_shape(problem.value, x)))
     if not is_traced(x):
         problem.check(x)
     return problem
@@ -224,6 +225,8 @@ def _warn_if_captured(fn: Callable[..., Any]) -> None:
 
     Functions that it uses are searched too if they are in the same module: the constants of libraries do not matter.
     """
+    if jax.config.read("jax_enable_x64"):
+        return
     module: str | None = None
     seen: set[int] = set()
     queue: list[Any] = [fn]

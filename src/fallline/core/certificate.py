@@ -37,8 +37,9 @@ class Certificate:
     **Second order** (on the complement of the declared symmetry, dimension `dimension`):
     - `rayleigh`: vᵀHv for the unit vector `direction`, and `residual` = ‖Hv − (vᵀHv)v‖: the point has
       an eigenvalue within `residual` of `rayleigh`, and λ_min is at most `rayleigh`.
-    - `lower`: a lower bound of λ_min. `method` says how it was found: "dense" (rounding errors are included) or
-      "lanczos" (holds with probability at least 1 − `failure_probability`, from `lanczos_steps` steps with a random
+    - `lower`: a lower bound of λ_min. `method` says how it was found: "dense" (eigenvalues) or "factorization" (the
+      inertia of LDLᵀ), in which rounding errors are included, or "lanczos"
+      (holds with probability at least 1 − `failure_probability`, from `lanczos_steps` steps with a random
       start, and `spread`, the spread of the spectrum).
     - `curvature_tolerance`: the curvature that counts as zero: the given relative tolerance times ‖H‖.
     - `symmetry_dimension`: the number of directions left out because the objective declares them symmetric;
@@ -123,7 +124,7 @@ class Certificate:
             trust = f"(residual {self.residual:.1e}; zero at {self.curvature_tolerance:.1e})"
             lines.append(f"  curvature vᵀHv   {self.rayleigh:.6e}  {trust}")
         if self.lower is not None:
-            how = "dense, rounding included"
+            how = f"{self.method}, rounding included"
             if self.method == "lanczos":
                 sure = 1 - (self.failure_probability or 0)
                 how = f"probability {sure:g}, {self.lanczos_steps} Lanczos steps, spread {self.spread:.3g}"

@@ -19,7 +19,7 @@ from .errors import InputError, is_traced
 from .problem import Objective, Problem
 from .tracing.program import Program
 
-__all__ = ["Constrained", "dependent"]
+__all__ = ["Constrained", "dependent", "traced_constraints"]
 
 
 class Constrained(Problem):
@@ -67,7 +67,7 @@ class Constrained(Problem):
         self.inequalities = tuple(map(int, np.flatnonzero(least < most)))
 
     def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Problem:
-        constraints = _traced(self.constraints, x, rebuild, self.args)
+        constraints = traced_constraints(self.constraints, x, rebuild, self.args)
         count = sum(result.size for result in constraints.program.results)
         try:
             limits = [np.broadcast_to(limit, (count,)) for limit in (self.least, self.most)]
@@ -204,21 +204,24 @@ class _Traced(eqx.Module):
         return self.program(self.consts, x, self.args)
 
 
-def _traced(constraints: Callable[..., Any], x: PyTree, rebuild: Callable[[PyTree], PyTree], args: tuple) -> _Traced:
+def traced_constraints(
+    constraints: Callable[..., Any], x: PyTree, rebuild: Callable[..., Any], args: tuple, *, is_checked: bool = True
+) -> _Traced:
     """The constraints traced at the shapes of `x`.
 
-    **Raises:** `InputError` where they fail, or are not real arrays.
+    **Raises:** `InputError` where they fail; if it `is_checked`, also where they are not real arrays.
     """
     if isinstance(constraints, _Traced):
         return constraints
     name = getattr(constraints, "__name__", type(constraints).__name__)
     trace = functools.partial(traced, "constraints", name, constraints, x, rebuild)
     program, consts, leaves = with_arguments(args, trace)
-    out = program.results
+    out, made = program.results, _Traced(program, consts, leaves)
+    if not is_checked:
+        return made
     if not out or not all(jnp.issubdtype(a.dtype, jnp.floating) for a in out) or not sum(a.size for a in out):
         got = ", ".join(map(trees.describe, out)) or "nothing"
         raise InputError("constraints", f"{name} returning {got}", "real floating arrays")
-    made = _Traced(program, consts, leaves)
     if not is_traced((x, consts, leaves)):
         inputs.check_finite("constraints", made(x))
     return made

@@ -35,6 +35,7 @@ class Form:
         leaves, self.tree = jax.tree.flatten(x)
         self.shapes = [np.shape(a) for a in leaves]
         self.complex = [jnp.iscomplexobj(a) for a in leaves]
+        self.dtypes = [getattr(a, "dtype", np.float64) for a in leaves]
 
     def flatten(self, x: PyTree) -> Vector:
         """A copy of `x` as one vector, in the widest dtype among its leaves.
@@ -49,8 +50,8 @@ class Form:
             parts += [_real(leaf.real).ravel(), _real(leaf.imag).ravel()] if is_complex else [_real(leaf).ravel()]
         return np.concatenate(parts)
 
-    def unflatten(self, vector: Vector) -> PyTree:
-        """The pytree of a vector, as new arrays in 64 bits, which a user's function may change."""
+    def unflatten(self, vector: Vector, *, keeps_dtypes: bool = False) -> PyTree:
+        """The pytree of a vector, as new arrays, which a user's function may change: in 64 bits, or as they were."""
         leaves: list[np.ndarray] = []
         at = 0
         for shape, is_complex in zip(self.shapes, self.complex, strict=True):
@@ -61,6 +62,8 @@ class Form:
                 leaf.imag = vector[at : at + entries]
                 at += entries
             leaves.append(leaf.reshape(shape))
+        if keeps_dtypes:
+            leaves = [leaf.astype(dtype, copy=False) for leaf, dtype in zip(leaves, self.dtypes, strict=True)]
         return self.tree.unflatten(leaves)
 
     def name(self, coordinate: int) -> str:

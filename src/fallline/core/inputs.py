@@ -30,10 +30,12 @@ __all__ = [
     "coarse_columns",
     "has_foreign_arrays",
     "in_run_precision",
+    "is_float64",
     "is_nnx_module",
     "is_nnx_optimizer",
     "warn_if_narrowed",
     "warn_if_wrapped",
+    "without_integers",
     "split",
 ]
 
@@ -310,6 +312,26 @@ def split(x0: PyTree, *, name: str = "x0", training: bool = False) -> tuple[PyTr
             )
     check_finite(name, x)
     return x, rebuild
+
+
+def without_integers(x0: PyTree) -> PyTree:
+    """A start with its integers as floats; a model stays as it is."""
+    if is_nnx_module(x0) or _holds_module(x0):
+        return x0
+
+    def converted(leaf: Any) -> Any:
+        is_integer = type(leaf) is int or getattr(getattr(leaf, "dtype", None), "kind", "") in ("i", "u")
+        return leaf * 1.0 if is_integer else leaf
+
+    return jax.tree.map(converted, as_unrounded_arrays(x0))
+
+
+def is_float64(x0: PyTree) -> bool:
+    """Whether a start is made of Python's numbers and NumPy's in 64 bits."""
+    if is_nnx_module(x0) or _holds_module(x0):
+        return False
+    leaves = jax.tree.leaves(without_integers(x0))
+    return all(type(leaf) in (float, complex) or getattr(leaf, "dtype", object) in _WIDE for leaf in leaves)
 
 
 def _as_array(leaf: Any) -> Any:

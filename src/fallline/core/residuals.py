@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Any
+import copy
+from collections.abc import Callable, Iterator
+from typing import Any, Self
 
 import equinox as eqx
 import jax
@@ -13,20 +14,13 @@ from jaxtyping import Array, Float, PyTree
 
 from . import trees
 from .errors import InputError, check_choice, check_flag, check_positive, guard, is_traced
-from .inputs import as_floats, as_unrounded_arrays, check_no_nan
+from .fit_data import fit_data, numbers
+from .inputs import check_no_nan
+from .losses import LOSSES, deviance_residuals, loss_derivatives, orthogonal_residuals
 from .squares import LeastSquares
 from .tracing.program import trace
 
 __all__ = ["LOSSES", "Residuals"]
-
-LOSSES: Mapping[str, Callable[[Array], Array]] = {
-    "linear": lambda z: z,
-    "soft_l1": lambda z: 2 * (jnp.sqrt(1 + z) - 1),
-    "huber": lambda z: jnp.where(z <= 1, z, 2 * jnp.sqrt(jnp.maximum(z, 1)) - 1),
-    "cauchy": jnp.log1p,
-    "arctan": jnp.arctan,
-}
-"""ρ(z) of a squared residual z, named as in SciPy's `least_squares`."""
 
 
 class Residuals(LeastSquares):
@@ -35,14 +29,21 @@ class Residuals(LeastSquares):
     `minimize` uses the Jacobian of the residuals, and gives the parameters with their standard errors.
 
     **Arguments:**
-    - `model`: `model(parameters, inputs) -> predictions` in the shape of `targets`. Without `inputs` and `targets` it
-      is `model(parameters) -> residuals`.
-    - `inputs`: what the model is evaluated at, any pytree; `targets`: the measured values, real or complex.
-    - `sigma`: the standard errors of the targets: a number, or an array of their shape. Without it all count alike.
+    - `model`: `model(parameters, inputs) -> predictions` in the shape of `targets`, written in JAX or, for the default
+      solver, in NumPy. Without `inputs` and `targets` it is `model(parameters) -> residuals`.
+    - `inputs`: what the model is evaluated at, any pytree. Dates become days since the earliest one. Integers become
+      floats, unless the model uses them as indices.
+    - `targets`: the measured values, real or complex. Masked ones are left out.
+    - `sigma`: the standard errors of the targets: a number, or an array of their shape; or their covariance matrix.
+      Without it all count alike.
     - `absolute_sigma`: whether `sigma` is in the units of the targets. By default only its ratios matter, and the
       scatter of the data around the model determines the standard errors of the parameters (as in SciPy's `curve_fit`).
-    - `loss`: how residuals count: "linear" (least squares), or "soft_l1", "huber", "cauchy", "arctan", under which
-      outliers count less; `loss_scale`: c, the size of residuals from which they do.
+    - `sigma_x`: the standard errors of the inputs, for a curve y(x). The residuals are then the distances of the points
+      from the curve (orthogonal distance regression).
+    - `loss`: how residuals count: "linear" (least squares); "soft_l1", "huber", "cauchy" or "arctan", under which
+      outliers count less; or "poisson" for counts, which are then fitted by maximum likelihood.
+    - `loss_scale`: c, the size of residuals from which they count less.
+    - `nan_policy`: "omit" leaves out the points with a missing value, and `omitted` counts them.
 
     **Raises:** `InputError` where data are missing (NaN), do not match, or a `sigma` is not positive.
     """
@@ -55,6 +56,11 @@ class Residuals(LeastSquares):
     loss: str = eqx.field(static=True)
     loss_scale: Any
     consts: list[Any]  # what a traced model has captured
+    sigma_x: Any
+    whitener: Any  # this and the next three: see `FitData`
+    kept: Any
+    omitted: int = eqx.field(static=True)
+    integers: tuple[bool, ...] = eqx.field(static=True)
 
     def __init__(
         self,
@@ -64,8 +70,10 @@ class Residuals(LeastSquares):
         sigma: Any = None,
         *,
         absolute_sigma: bool = False,
+        sigma_x: Any = None,
         loss: str = "linear",
         loss_scale: float = 1.0,
+        nan_policy: str = "raise",
     ):
         if not callable(model):
             raise InputError("model", type(model).__name__, "a callable model(parameters, inputs) -> predictions")
@@ -73,38 +81,60 @@ class Residuals(LeastSquares):
             missing = "inputs" if inputs is None else "targets"
             raise InputError(missing, None, "data: inputs and targets are given together, or neither")
         check_flag("absolute_sigma", absolute_sigma)
-        check_choice("loss", loss, LOSSES)
+        check_choice("loss", loss, (*LOSSES, "poisson"))
         check_positive("loss_scale", loss_scale)
-        if targets is not None:
-            targets = _data("targets", targets, "an array of numbers", is_complex=True)
-            inputs = as_unrounded_arrays(inputs)
-            inputs = jax.tree.map(lambda a: _data("inputs", a, "arrays of numbers", is_complex=True), inputs)
-        if sigma is not None:
-            sigma = _data("sigma", sigma, "a positive number, or one for each target")
-            if np.ndim(sigma) and (targets is None or np.shape(sigma) != np.shape(targets)):
-                shape = "none" if targets is None else f"shape {np.shape(targets)}"
-                raise InputError("sigma", f"shape {np.shape(sigma)}", f"one number, or one for each target: {shape}")
-            if not is_traced(sigma) and not np.all(np.asarray(sigma) > 0):
-                raise InputError("sigma", f"a smallest entry of {np.min(np.asarray(sigma)):g}", "positive numbers")
-        elif absolute_sigma:
+        check_choice("nan_policy", nan_policy, ("raise", "omit"))
+        if absolute_sigma and sigma is None:
             raise InputError("absolute_sigma", True, "False without sigma")
-        _check_squares(targets, sigma)
-        self.model, self.inputs, self.targets, self.sigma = model, inputs, targets, sigma
-        self.absolute_sigma, self.loss, self.loss_scale, self.consts = absolute_sigma, loss, loss_scale, []
+        if targets is None:
+            data = (None, None, _one_sigma(sigma, sigma_x), None, None, None, 0, ())
+        else:
+            data = fit_data(inputs, targets, sigma, sigma_x, nan_policy == "omit")
+        self.inputs, self.targets, self.sigma, self.sigma_x, self.whitener, self.kept, *counts = data
+        self.omitted, self.integers = counts
+        self.model, self.absolute_sigma, self.loss, self.loss_scale = model, absolute_sigma, loss, loss_scale
+        self.consts = []
+        if loss == "poisson":
+            _check_counts(self.targets, sigma)
+
+    def replaced(self, **fields: Any) -> Self:
+        """A copy with other fields, which are not checked."""
+        other = copy.copy(self)
+        other.__dict__.update(fields)
+        return other
 
     def residuals(self, x: PyTree) -> Float[Array, " m"]:
         """(model − targets) / sigma as one real vector: real parts, then imaginary parts."""
-        found = self._predicted(x)
-        if self.targets is not None:
-            found = found - self.targets
-        return trees.flatten(found if self.sigma is None else jax.tree.map(lambda r: r / self.sigma, found))
+        return trees.flatten(self.misfit(x, jnp))
 
-    def _predicted(self, x: PyTree) -> Any:
-        return self.model(x) if self.inputs is None else self.model(x, self.inputs)
+    def misfit(self, x: PyTree, xp: Any) -> Any:
+        """The residuals before they become one real vector; `xp` is NumPy or `jax.numpy`, as the model needs."""
+        if self.targets is None:
+            found = self.predicted(x, None)
+            return found if self.sigma is None else jax.tree.map(lambda r: r / self.sigma, found)
+        if self.sigma_x is not None:
+            data = self.inputs, self.targets, self.sigma_x, self.sigma
+            found = orthogonal_residuals(lambda inputs: self.predicted(x, inputs), *data, xp)
+        elif self.loss == "poisson":
+            found = deviance_residuals(self.predicted(x, self.inputs), self.targets, xp)
+        else:
+            found = self.predicted(x, self.inputs) - self.targets
+            found = found if self.sigma is None else found / self.sigma
+        found = found if self.kept is None else found.ravel()[self.kept]
+        return found if self.whitener is None else self.whitener @ found.ravel()
+
+    def predicted(self, x: PyTree, inputs: PyTree) -> Any:
+        """The model at these inputs."""
+        return self.model(x) if inputs is None else self.model(x, inputs)
+
+    @property
+    def is_robust(self) -> bool:
+        """Whether the loss is another than the sum of the squared residuals."""
+        return self.loss not in ("linear", "poisson")
 
     def value(self, x: PyTree) -> Float[Array, ""]:
         squares = self.residuals(x) ** 2
-        if self.loss == "linear":
+        if not self.is_robust:
             return jnp.sum(squares) / 2
         return jnp.sum(LOSSES[self.loss](squares / self.loss_scale**2)) * self.loss_scale**2 / 2
 
@@ -114,11 +144,10 @@ class Residuals(LeastSquares):
         Its Gauss-Newton model has the gradient of the robust loss, and its curvature up to the second derivatives of
         the residuals, where that is positive (Triggs et al. 2000).
         """
-        if self.loss == "linear":
+        if not self.is_robust:
             return jnp.ones_like(r), jnp.ones_like(r)
         z = (r / self.loss_scale) ** 2
-        first = jax.vmap(jax.grad(LOSSES[self.loss]))(z)
-        second = jax.vmap(jax.grad(jax.grad(LOSSES[self.loss])))(z)
+        first, second = loss_derivatives(self.loss, z, jnp)
         a = jnp.sqrt(jnp.maximum(first + 2 * second * z, jnp.finfo(r.dtype).eps * first))
         return a, first / a
 
@@ -131,21 +160,40 @@ class Residuals(LeastSquares):
     def label(self) -> str:
         return f"Residuals({getattr(self.model, '__name__', type(self.model).__name__)})"
 
+    def variants(self) -> Iterator[Self]:
+        """The problem itself, then with inputs that were integers as such again: one array at a time, then all."""
+        yield self
+        leaves, tree = jax.tree.flatten(self.inputs)
+        places = [i for i, was in enumerate(self.integers) if was]
+        for chosen in [[i] for i in places] + [places] * (len(places) > 1):
+            arrays = [a.astype(np.int32) if i in chosen else a for i, a in enumerate(leaves)]
+            yield self.replaced(inputs=tree.unflatten(arrays))
+
     def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Residuals:
         """The same problem with its model traced, so that a new function of the same program compiles nothing."""
+        _check_squares(self.targets, self.sigma)
+        errors = []
+        for variant in self.variants():
+            try:
+                return variant._traced(x, rebuild)
+            except InputError as error:
+                errors.append(error)
+        raise errors[0]
 
+    def _traced(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Residuals:
         def flat(x: PyTree, *inputs: PyTree) -> Any:
             return self.model(rebuild(x), *inputs)
 
         given = () if self.inputs is None else (self.inputs,)
         program, consts = guard("model", self.label, lambda: trace(flat, x, *given, owner=self.model, static=rebuild))
         check_no_nan("model", consts)
-        traced = _Traced(self, program, consts)
-        self._check(jax.eval_shape(lambda consts, x: program(consts, x, *given), consts, x), x)
+        self.check_predictions(program.results, x)
+        traced = object.__new__(_Traced)
+        traced.__dict__.update(self.__dict__, model=program, consts=consts, omitted=0, integers=())
         return traced
 
-    def _check(self, predicted: Any, x: PyTree) -> None:
-        leaves = jax.tree.leaves(predicted)
+    def check_predictions(self, leaves: list[Any], x: PyTree) -> None:
+        """Refuse a model whose arrays do not match the targets, and fewer targets than parameters."""
         got = ", ".join(trees.describe(a) for a in leaves) or "nothing"
         if self.targets is not None and (len(leaves) != 1 or leaves[0].shape != np.shape(self.targets)):
             raise InputError(
@@ -153,21 +201,23 @@ class Residuals(LeastSquares):
             )
         if not leaves or not all(jnp.issubdtype(a.dtype, jnp.inexact) for a in leaves):
             raise InputError("model", f"{self.label} returning {got}", "real or complex numbers")
-        count, free = sum(a.size * (2 if jnp.iscomplexobj(a) else 1) for a in leaves), trees.flat_size(x)
-        if self.targets is not None and count < free:
-            raise InputError("targets", f"{count} numbers", f"at least as many as the model has parameters, {free}")
+        if self.targets is None:
+            return
+        is_complex = jnp.iscomplexobj(leaves[0]) or jnp.iscomplexobj(self.targets)
+        count, free = np.size(self.targets if self.kept is None else self.kept) * (1 + is_complex), trees.flat_size(x)
+        if count < free:
+            got = f"{count} numbers" + f" after omitting {self.omitted}" * bool(self.omitted)
+            raise InputError("targets", got, f"at least as many as the model has parameters, {free}")
 
 
 class _Traced(Residuals):
     """`Residuals` whose model is a program of arrays."""
 
-    def __init__(self, problem: Residuals, program: Any, consts: list[Any]):
-        self.model, self.consts = program, consts
-        self.inputs, self.targets, self.sigma = problem.inputs, problem.targets, problem.sigma
-        self.absolute_sigma, self.loss, self.loss_scale = problem.absolute_sigma, problem.loss, problem.loss_scale
+    def predicted(self, x: PyTree, inputs: PyTree) -> Any:
+        return self.model(self.consts, x) if inputs is None else self.model(self.consts, x, inputs)
 
-    def _predicted(self, x: PyTree) -> Any:
-        return self.model(self.consts, x) if self.inputs is None else self.model(self.consts, x, self.inputs)
+    def kinks(self, x: PyTree) -> list[str]:
+        return sorted({*self.model.kinks(), *["where"] * (self.loss == "huber")})  # type: ignore[attr-defined]
 
     def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Residuals:
         return self
@@ -177,15 +227,31 @@ class _Traced(Residuals):
         return "Residuals"
 
 
+def _one_sigma(sigma: Any, sigma_x: Any) -> Any:
+    """`sigma` of a model that returns its residuals."""
+    if sigma_x is not None:
+        raise InputError("sigma_x", trees.describe(sigma_x), "None without inputs")
+    if sigma is None:
+        return None
+    sigma = numbers("sigma", sigma, "a positive number")
+    if np.ndim(sigma):
+        raise InputError("sigma", f"shape {np.shape(sigma)}", "one number, or one for each target: none")
+    check_positive("sigma", sigma)
+    return sigma
+
+
+def _check_counts(targets: Any, sigma: Any) -> None:
+    if sigma is not None:
+        raise InputError("sigma", trees.describe(sigma), "None with loss='poisson': counts have errors of their own")
+    if targets is None or np.iscomplexobj(targets) or (not is_traced(targets) and np.min(targets) < 0):
+        raise InputError("targets", "no counts", "numbers of at least 0, for loss='poisson'")
+
+
 def _check_squares(targets: Any, sigma: Any) -> None:
     """Refuse data whose squares are 0 or infinite in the precision of the run."""
     if targets is None or is_traced((targets, sigma)):
         return
     size, limits = np.max(np.abs(np.asarray(targets) / (1 if sigma is None else sigma))), np.finfo(targets.dtype)
     if 0 < size < np.sqrt(limits.tiny / limits.eps) or size > np.sqrt(limits.max * limits.eps):
-        expected = "units in which they are nearer to 1, or 64 bits (jax.config.update('jax_enable_x64', True))"
+        expected = "units in which they are nearer to 1" + ", or data and a start in float64" * (limits.bits < 64)
         raise InputError("targets", f"numbers up to {size:.1e}, whose squares {targets.dtype} cannot hold", expected)
-
-
-def _data(name: str, value: Any, expected: str, *, is_complex: bool = False) -> Any:
-    return as_floats(name, value, expected, complex=is_complex)

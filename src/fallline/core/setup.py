@@ -20,7 +20,7 @@ from .problem import Problem
 from .solver import Solver, with_array_numbers
 from .stopping import StoppingRule
 
-__all__ = ["Setup", "check_key", "prepare", "state_shapes"]
+__all__ = ["Setup", "check_key", "check_rules", "prepare", "state_shapes"]
 
 _MOST_STEPS = 2**31 - 1
 _SMALL = 100_000  # numbers in point and data with which a run takes milliseconds
@@ -94,7 +94,7 @@ def prepare(
     record = bound.measures if record is None else record
     if not isinstance(record, list | tuple) or not all(isinstance(name, str) for name in record):
         raise InputError("record", repr(record), "a tuple of names, such as ('value', 'gradient_norm')")
-    rules = _check_rules(stop, solver, bound, label)
+    rules = check_rules(stop, solver.stopping(), bound.measures, bound.lower_bound, label)
     dtype = trees.real_dtype(x)
     settings = with_array_numbers(Settings(key, int(every), rules), dtype)
     solver = with_array_numbers(solver, dtype)
@@ -137,22 +137,25 @@ def check_key(key: Any, who: str) -> Any:
     return key
 
 
-def _check_rules(stop: Any, solver: Solver, problem: Problem, label: str) -> tuple[StoppingRule, ...]:
-    known = {"lower_bound", "seconds", *problem.measures}
+def check_rules(
+    stop: Any, default: StoppingRule | None, measures: Sequence[str], lower_bound: Any, label: str
+) -> tuple[StoppingRule, ...]:
+    """The rules of which any one ends a run on a problem with these measures; "auto" stands for the `default`."""
+    known = {"lower_bound", "seconds", *measures}
     if isinstance(stop, str):
         if stop != "auto":
             raise InputError("stop", repr(stop), 'a stopping rule, None or "auto"')
-        stop = solver.stopping()
+        stop = default
         if stop is not None and not stop.needs <= known:
             stop = None  # the solver's default rule needs a measure that this problem does not have
     if stop is None:
         return ()
     if not isinstance(stop, StoppingRule):
         raise InputError("stop", repr(stop), "a stopping rule such as gradient_norm(1e-6), None or 'auto'")
-    if "lower_bound" in stop.needs and problem.lower_bound is None:
+    if "lower_bound" in stop.needs and lower_bound is None:
         raise InputError("stop", stop.describe(), f"a problem with a lower bound; {label} declares none")
     if unknown := stop.needs - known:
-        measured = " and ".join(problem.measures)
+        measured = " and ".join(measures)
         raise InputError("stop", stop.describe(), f"a rule on what {label} measures: {measured}, not {min(unknown)}")
     return stop.leaves()
 

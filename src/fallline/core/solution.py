@@ -24,6 +24,8 @@ class Solution(eqx.Module, Result):
 
     **Fields:**
     - `x`: the final point, in the form of `x0`; after a divergence the last finite one.
+    - `x64`: the same as NumPy arrays in float64, where the default solver has computed in that precision. `x` has
+      JAX's precision, which is float32 unless `jax_enable_x64` is set.
     - `measures`: the problem's measures of that `x`, real scalars by name; `value` and `gradient_norm` are also
       attributes (None where the problem does not measure them).
     - `status`: how the run ended; `steps`: how many steps it took.
@@ -37,6 +39,7 @@ class Solution(eqx.Module, Result):
     - `state`: the solver's last state; `aux`: what the user's function returned beside the value.
     - `certificate`: what kind of point `x` is; `uncertainty`: how sure the parameters of a fit are. Only the default
       solver of `minimize` gives them, outside `jit`.
+    - `derivatives`: in words, how the default solver has computed them.
     - `lanes`: of a sweep what tells its solvers apart, one text for each.
     - `minima`: of a run from several starts the certificates of the distinct minima, the lowest first.
     - `success`: whether the run converged; `warnings`: reasons to doubt `x`; `quality`: the final and initial value.
@@ -57,6 +60,8 @@ class Solution(eqx.Module, Result):
     minima: tuple[Any, ...] = eqx.field(static=True, default=())
     lanes: tuple[str, ...] = eqx.field(static=True, default=())
     warnings: tuple[str, ...] = eqx.field(static=True, default=(), kw_only=True)
+    derivatives: str = eqx.field(static=True, default="", kw_only=True)
+    x64: PyTree = eqx.field(default=None, kw_only=True)
 
     @property
     def quality(self) -> Quality | None:
@@ -98,6 +103,8 @@ class Solution(eqx.Module, Result):
         if not isinstance(scalars[0], jax.core.Tracer) and np.ndim(scalars[0]) == 0:
             lines.append(in_words(self.measures, digits=10))
             lines.append(f"calls: {self.calls}")
+        if self.derivatives not in ("", "automatic differentiation"):
+            lines.append(f"derivatives: {self.derivatives}")
         if self.lanes:
             lines += self._table()
         if self.seconds is not None and self.compile_seconds is not None:

@@ -3,7 +3,7 @@
 The model is q(s) = cᵀs + ½ sᵀΛs, in coordinates in which the Hessian is the diagonal matrix Λ. Its minimum over
 ‖s‖ ≤ Δ is s = −(Λ + μ)⁻¹ c, where μ ≥ 0 makes Λ + μ positive semidefinite (Moré and Sorensen 1983). For many
 coordinates, conjugate gradients follow a path to the minimum of the model and end where it leaves the ball (Steihaug
-1983, Toint 1981).
+1983, Toint 1981). All functions take NumPy's arrays or JAX's.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-import jax
-import jax.numpy as jnp
 from jaxtyping import Array, Bool, Float, Int
+
+from .backends import backend_of
 
 __all__ = ["boundary_step", "decrease_of", "next_radius", "truncated_step"]
 
@@ -29,36 +29,37 @@ def boundary_step(
 
     **Arguments:** `eigenvalues` — Λ in ascending order; `flat` > 0 — eigenvalues up to this are rounding errors.
     """
+    xp, select, _, while_loop = backend_of(eigenvalues, slopes, radius, flat)
     lowest = eigenvalues[0]
-    least = jnp.where(lowest > flat, 0, jnp.maximum(-lowest, 0) + flat)  # the smallest shift that can be divided by
+    least = select(lowest > flat, 0, xp.maximum(-lowest, 0) + flat)  # the smallest shift that can be divided by
 
     def length(shift: Array) -> Array:
-        return jnp.linalg.norm(slopes / (eigenvalues + shift))
+        return xp.linalg.norm(slopes / (eigenvalues + shift))
 
     def inaccurate(state: tuple[Array, ...]) -> Array:
         _, _, shift, number = state
-        return (jnp.abs(length(shift) - radius) > _CLOSE * radius) & (number < _ROOT_STEPS)
+        return (xp.abs(length(shift) - radius) > _CLOSE * radius) & (number < _ROOT_STEPS)
 
     def improve(state: tuple[Array, ...]) -> tuple[Array, ...]:
         """Newton's method for 1/‖s(μ)‖ = 1/Δ, which is nearly linear in μ, between two bounds."""
         low, high, shift, number = state
         now = length(shift)
-        low, high = jnp.where(now > radius, shift, low), jnp.where(now > radius, high, shift)
-        rate = jnp.sum(slopes**2 / (eigenvalues + shift) ** 3) / now**3
+        low, high = select(now > radius, shift, low), select(now > radius, high, shift)
+        rate = xp.sum(slopes**2 / (eigenvalues + shift) ** 3) / now**3
         following = shift - (1 / now - 1 / radius) / rate
         inside = (following > low) & (following < high)
-        return low, high, jnp.where(inside, following, (low + high) / 2), number + 1
+        return low, high, select(inside, following, (low + high) / 2), number + 1
 
     fits = length(least) <= radius
-    most = least + jnp.linalg.norm(slopes) / radius
-    start = (least, most, jnp.where(fits, least, jnp.maximum(least, most - eigenvalues[-1])), jnp.int32(0))
+    most = least + xp.linalg.norm(slopes) / radius
+    start = (least, most, select(fits, least, xp.maximum(least, most - eigenvalues[-1])), xp.int32(0))
     # Where the step fits, the loop has nothing to do.
-    shift = jax.lax.while_loop(lambda state: ~fits & inaccurate(state), improve, start)[2]
+    shift = while_loop(lambda state: ~fits & inaccurate(state), improve, start)[2]
     step = -slopes / (eigenvalues + shift)
     # The "hard case": with negative curvature the minimum is on the boundary even if −(Λ + μ)⁻¹c is shorter.
-    missing = jnp.sqrt(jnp.maximum(radius**2 - jnp.sum(step**2), 0))
-    along = jnp.where(fits & (lowest < -flat), jnp.where(step[0] < 0, -missing, missing), 0)
-    return step.at[0].add(along), shift
+    missing = xp.sqrt(xp.maximum(radius**2 - xp.sum(step**2), 0))
+    along = select(fits & (lowest < -flat), select(step[0] < 0, -missing, missing), 0)
+    return step + along * xp.eye(1, step.size, dtype=step.dtype)[0], shift
 
 
 class _Path(NamedTuple):
@@ -86,34 +87,35 @@ def truncated_step(
 
     **Returns:** the step, the decrease of the model, whether the step ends on the boundary, the number of products.
     """
-    first = jnp.vdot(gradient, gradient)
+    xp, select, _, while_loop = backend_of(gradient, radius)
+    first = xp.vdot(gradient, gradient)
 
     def goes_on(path: _Path) -> Array:
         return ~path.on_boundary & (path.square > tolerance**2 * first) & (path.products < most)
 
     def follow(path: _Path) -> _Path:
         image = product(path.direction)
-        curvature = jnp.vdot(path.direction, image)
+        curvature = xp.vdot(path.direction, image)
         length = path.square / curvature
         # |step + t · direction|² = radius² has one root t ≥ 0.
-        a, b = jnp.vdot(path.direction, path.direction), jnp.vdot(path.step, path.direction)
-        c = jnp.maximum(radius**2 - jnp.vdot(path.step, path.step), 0)
-        most_length = (jnp.sqrt(b**2 + a * c) - b) / a
+        a, b = xp.vdot(path.direction, path.direction), xp.vdot(path.step, path.direction)
+        c = xp.maximum(radius**2 - xp.vdot(path.step, path.step), 0)
+        most_length = (xp.sqrt(b**2 + a * c) - b) / a
         leaves = ~((curvature > 0) & (length < most_length))
-        length = jnp.where(leaves, most_length, length)
+        length = select(leaves, most_length, length)
         slope = path.slope + length * image
-        square = jnp.vdot(slope, slope)
+        square = xp.vdot(slope, slope)
         direction = square / path.square * path.direction - slope
         return _Path(path.step + length * path.direction, slope, square, direction, path.products + 1, leaves)
 
-    start = _Path(jnp.zeros_like(gradient), gradient, first, -gradient, jnp.int32(0), jnp.bool_(False))
-    path = jax.lax.while_loop(goes_on, follow, start)
-    return path.step, -jnp.vdot(path.step, gradient + path.slope) / 2, path.on_boundary, path.products
+    start = _Path(xp.zeros_like(gradient), gradient, first, -gradient, xp.int32(0), xp.bool_(False))
+    path = while_loop(goes_on, follow, start)
+    return path.step, -xp.vdot(path.step, gradient + path.slope) / 2, path.on_boundary, path.products
 
 
 def decrease_of(step: Float[Array, " n"], eigenvalues: Float[Array, " n"], slopes: Float[Array, " n"]) -> Array:
     """How much lower the model is after a step."""
-    return -jnp.sum(step * (slopes + 0.5 * eigenvalues * step))
+    return -(step * (slopes + 0.5 * eigenvalues * step)).sum(-1)
 
 
 def next_radius(
@@ -130,10 +132,9 @@ def next_radius(
     derivative of the objective along the whole step; `change` — the measured change of the value, which may be
     infinite or NaN.
     """
+    xp, select, _, _ = backend_of(radius, length, on_boundary, ratio, slope, change)
     # After a poor step: where the parabola through value, slope and new value has its minimum.
-    cut = jnp.where(
-        jnp.isfinite(change), -0.5 * slope / jnp.maximum(change - slope, jnp.finfo(change.dtype).tiny), 0.25
-    )
-    shorter = length * jnp.clip(cut, _SMALLEST_CUT, _LARGEST_CUT)
-    longer = jnp.where(on_boundary, jnp.maximum(radius, _LARGEST_GROWTH * length), radius)
-    return jnp.where(~(ratio >= 0.25), shorter, jnp.where(ratio > 0.75, longer, radius))
+    cut = select(xp.isfinite(change), -0.5 * slope / xp.maximum(change - slope, xp.finfo(change.dtype).tiny), 0.25)
+    shorter = length * xp.minimum(xp.maximum(cut, _SMALLEST_CUT), _LARGEST_CUT)
+    longer = select(on_boundary, xp.maximum(radius, _LARGEST_GROWTH * length), radius)
+    return select(ratio >= 0.25, select(ratio > 0.75, longer, radius), shorter)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import time
 from collections.abc import Callable, Sequence
@@ -9,26 +10,28 @@ from pathlib import Path
 from typing import Any
 
 import jax
+import numpy as np
 from jaxtyping import Array, PyTree
 
-from ..certification.bounds import flat_bounds, held_at_start
 from ..certification.certify import full_precision
 from ..core import loop
-from ..core.checkpoint import Checkpoint
+from ..core.checkpoint import Checkpoint, CheckpointError, read_checkpoint
 from ..core.constrained import Constrained
-from ..core.debugging import allows_nonfinite
+from ..core.constraint_forms import listed
+from ..core.debugging import allows_nonfinite, debug
 from ..core.errors import InputError, check_flag, is_traced, is_transformed
-from ..core.prepared import Prepared, prepare_problem
+from ..core.prepared import prepare_problem
 from ..core.problem import Problem
-from ..core.progress import Progress
+from ..core.progress import Progress, compile_clock
 from ..core.solution import Solution
 from ..core.solver import Solver
+from ..core.status import Ending
 from ..core.stopping import StoppingRule
-from .default_solver import DEFAULT_STEPS, STEPS, DefaultSolver, RunOptions
-from .implicit_derivatives import followed
-from .interior_point import InteriorPoint
-from .multistart import multistart
-from .trust_region import TrustRegion
+from .compiled_solver import DEFAULT_STEPS, CompiledSolver
+from .default_solver import STEPS, DefaultSolver
+from .host_loop import RunOptions
+from .multistart import flat_starts, multistart
+from .preparation import Statement, hosted
 
 __all__ = ["minimize"]
 
@@ -62,17 +65,17 @@ def minimize(
     certified; from a saddle the run goes on. It has converged only where the certificate finds no way down.
 
     **Arguments:**
-    - `problem`: a callable `fn(x, *args) -> scalar`, or a `Problem`, such as `Residuals(model, x, y)` for a fit.
-    - `x0`: any pytree of floating or complex arrays, or an Equinox or Flax NNX model. Its dtype is
-      the dtype of the run.
+    - `problem`: a callable `fn(x, *args) -> scalar`, or a `Problem`, such as `Residuals(model, x, y)` for a fit. The
+      default solver also takes functions written in NumPy, and computes their derivatives by differences.
+    - `x0`: any pytree of floating or complex arrays, or an Equinox or Flax NNX model. Its dtype is the dtype of the
+      run. The default solver computes in float64 from Python's numbers and NumPy's float64, whatever JAX is set to.
     - `solver`: another method, such as `optimizer(optax.adam, learning_rate=1e-2)`. Its result is not certified.
     - `lower`, `upper`: bounds: a number for all coordinates, or a pytree like `x0`, in which leaves may be missing.
       Only the default solver takes them, and `fixed` and `starts`.
     - `constraints`: a function `c(x, *args)` whose results should all be 0; or SciPy's `LinearConstraint` or
-      `NonlinearConstraint`; or a list of these. Equations alone go to `constrained.exact_augmented_lagrangian` first;
-      all else, and what that does not solve, to an interior-point method.
+      `NonlinearConstraint`; or a list of these. An interior-point method solves such problems.
     - `fixed`: what stays as it is in `x0`: flags in a pytree like `x0`, such as `{"c": True}`.
-    - `starts`: further starts: a pytree like `x0` with one more leading axis. All run in one compiled `sweep`; the
+    - `starts`: further starts: a pytree like `x0` with one more leading axis. The
       solution is the lowest minimum, and `minima` has the certificates of all that were found, up to 10.
     - `args`, `has_aux`: further arguments of the callable; whether it returns `(scalar, aux)`.
     - `steps`: the step limit: by default 10,000, or 1,000 for another solver.
@@ -122,31 +125,53 @@ def minimize(
     if starts is not None and checkpoint is not None:
         raise InputError("checkpoint", checkpoint, "None with several starts")
 
+    statement = Statement(problem, x0, args, has_aux, constraints, lower, upper, fixed)
+    limit, compiled_before = DEFAULT_STEPS if steps is None else steps, compile_clock.seconds
+    if is_transformed():
+        found = _timed(_differentiable(statement, starts, limit, options, checkpoint), clock)
+        return found.raise_for_status() if throw and not is_traced(found.status.code) else found
+    with hosted(statement, widens=not _holds_float32(checkpoint)) as host:
+        default, start = DefaultSolver(host, limit, options), host.form.flatten(host.like).astype(np.float64)
+        if starts is None:
+            found = default.solution(default.solve(start, checkpoint))
+        else:
+            found = default.solution(*multistart(default, flat_starts(host.like, starts)))
+        if found.status.ending is Ending.DIVERGED and (prepared := host.traced()) is not None:
+            debug(lambda: host.like, lambda x: prepared.declared.value_and_gradient(host.rebuild(x)))
+        x, aux = jax.tree.map(_on_host, (found.state.x, found.aux))
+    # Outside the block, JAX gives these arrays the precision that the user has chosen.
+    x, aux = jax.tree.map(lambda a: jax.device_put(a) if isinstance(a, np.ndarray) else a, (x, aux))
+    seconds = time.perf_counter() - clock
+    compiling = min(seconds, compile_clock.seconds - compiled_before)
+    found = dataclasses.replace(found, x=host.rebuild(x), aux=aux, seconds=seconds, compile_seconds=compiling)
+    return found.raise_for_status() if throw else found
+
+
+def _on_host(leaf: Any) -> Any:
+    return np.asarray(leaf) if isinstance(leaf, jax.Array) and leaf.dtype.kind in "biufc" else leaf
+
+
+def _holds_float32(checkpoint: Checkpoint | str | Path | None) -> bool:
+    """Whether a run was saved in 32 bits, in which it must then go on."""
+    if checkpoint is not None:
+        with contextlib.suppress(CheckpointError, InputError):
+            saved = jax.tree.leaves(read_checkpoint(checkpoint).x)
+            return any(np.asarray(a).dtype in (np.float32, np.complex64) for a in saved)
+    return False
+
+
+def _differentiable(
+    statement: Statement, starts: PyTree, steps: int, options: RunOptions, checkpoint: Checkpoint | str | Path | None
+) -> Solution:
+    """The solution inside `jit`, `vmap` or a derivative."""
+    if starts is not None:
+        raise InputError("starts", "several starts", "None inside jit, vmap and derivatives")
+    for place, item in listed(statement.constraints):
+        if np.any(getattr(item, "keep_feasible", False)):
+            raise InputError(place, "keep_feasible=True", "False inside jit, vmap and derivatives")
     with full_precision():
-        prepared = prepare_problem(problem, x0, args=args, has_aux=has_aux, constraints=constraints)
-        box = held_at_start(fixed, prepared.x, *flat_bounds(lower, upper, prepared.x))
-        is_constrained = isinstance(prepared.problem, Constrained)
-        method = InteriorPoint(*box) if is_constrained else TrustRegion(*box, leaves_saddles=is_transformed())
-        default = DefaultSolver(prepared, method, DEFAULT_STEPS if steps is None else steps, options)
-        solve = _differentiable if is_transformed() else _solved
-        found = _timed(solve(default, starts, checkpoint), clock)
-    return found.raise_for_status() if throw and not is_traced(found.status.code) else found
-
-
-def _solved(default: DefaultSolver, starts: PyTree, checkpoint: Checkpoint | str | Path | None) -> Solution:
-    found = default.solve(default.prepared.x, checkpoint) if starts is None else multistart(default, starts)
-    return found if is_traced(found.status.code) else default.with_uncertainty(found)
-
-
-def _differentiable(default: DefaultSolver, starts: PyTree, checkpoint: Checkpoint | str | Path | None) -> Solution:
-    """The solution inside `jit`, `vmap` or a derivative. The run does not follow the derivative: its result does."""
-    prepared, record = default.prepared, default.options.record
-    still, x = jax.tree.map(lambda a: jax.lax.stop_gradient(a) if is_traced(a) else a, (prepared.problem, prepared.x))
-    # In a batch, histories of the length of the step limit would fill the memory.
-    options = dataclasses.replace(default.options, record=() if record is None else record)
-    plain = dataclasses.replace(default, prepared=Prepared(still, x, lambda x: x, still), options=options)
-    found = followed(prepared.problem, _solved(plain, starts, checkpoint), default.method)
-    return dataclasses.replace(found, x=prepared.rebuild(found.x), history={} if record is None else found.history)
+        prepared = statement.traced()
+        return CompiledSolver(prepared, *statement.bounds(prepared.x), steps, options).differentiable(checkpoint)
 
 
 def _timed(found: Solution, clock: float) -> Solution:

@@ -1,61 +1,59 @@
-"""The default solver from several initial points: all run in one compiled sweep, and the distinct ends are finished."""
+"""The default solver from several initial points: a short run from each, and the distinct ends are finished."""
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Sequence
-from typing import Any
+from contextlib import closing
 
 import jax
 import numpy as np
 from jaxtyping import PyTree
 
 from ..core import inputs, trees
-from ..core.calls import Calls
+from ..core.certificate import Certificate
 from ..core.errors import InputError
-from ..core.solution import Solution
+from ..core.progress import Bar
 from ..core.status import Ending
 from ..core.sweep import sweep
-from .default_solver import LOWER, SEARCH_STEPS, DefaultSolver
-from .interior_point import InteriorPoint
+from .default_solver import LOWER, SEARCH_STEPS, DefaultSolver, Solved
 
-__all__ = ["multistart"]
+__all__ = ["flat_starts", "multistart"]
 
 _MOST_MINIMA = 10
 _SAME = 1e-4  # how close, in every coordinate, two points are that count as one
 _FAR = 100.0  # a coordinate that is so many times larger than the range of the starts has a far origin
+_MANY = 500  # starts from which one compiled sweep is quicker than a run for each
 
 
-def multistart(solver: DefaultSolver, starts: PyTree) -> Solution:
-    """The lowest feasible solution from the problem's own point and from `starts`, with the distinct minima of all."""
-    begins = _begins(solver.prepared.x, starts)
+def multistart(solver: DefaultSolver, begins: np.ndarray) -> tuple[Solved, tuple[Certificate, ...]]:
+    """The lowest feasible solution from the flat points `begins`, and the certificates of the distinct minima."""
     sizes, ranges = np.max(np.abs(begins), axis=0), np.ptp(begins, axis=0)
 
-    def distinct(rows: Sequence[Any]) -> list[int]:
-        """The places of the flat points that differ from all before them."""
+    def distinct(rows: Sequence[np.ndarray]) -> list[int]:
+        """The places of the first flat points that differ from all before them."""
         kept: dict[int, np.ndarray] = {}
-        for i, row in enumerate(np.asarray(row, np.float64) for row in rows):
+        for i, row in enumerate(rows):
             lengths = np.maximum(np.abs(row), np.where(sizes > 0, sizes, 1))
             lengths = np.where((ranges > 0) & (sizes > _FAR * ranges), _FAR * ranges, lengths)
-            if all(np.any(np.abs(row - other) > _SAME * lengths) for other in kept.values()):
+            if len(kept) < _MOST_MINIMA and all(np.any(np.abs(row - o) > _SAME * lengths) for o in kept.values()):
                 kept[i] = row
         return list(kept)
 
-    rows, calls = _ends(solver, begins)
-    ends = [solver.within_bounds(rows[i]) for i in distinct(rows)[:_MOST_MINIMA]] or [solver.prepared.x]
-    runs = sorted(map(solver.solve, ends), key=lambda run: (run.status.ending is Ending.INFEASIBLE, float(run.value)))
-    most = float(runs[0].value) + LOWER * abs(float(runs[0].value))
-    converged = [run for run in runs if run.status.ending is Ending.CONVERGED and float(run.value) <= most]
-    proved = [run for run in runs if run.certificate is not None and run.certificate.is_minimum]
-    minima = tuple(proved[i].certificate for i in distinct([trees.flatten(run.state.x) for run in proved]))
-    best = (converged or runs)[0]  # of equal ones, one that has converged
-    return dataclasses.replace(best, minima=minima, calls=sum((run.calls for run in runs), start=calls))
+    rows, values, infeasible = (len(begins) >= _MANY and _swept(solver, begins)) or _one_by_one(solver, begins)
+    rows = [rows[i] for i in np.lexsort((values, infeasible)) if np.isfinite(values[i])]
+    ends = [rows[i] for i in distinct(rows)] or [begins[0]]
+    runs = sorted(map(solver.solve, ends), key=lambda found: (found.ending is Ending.INFEASIBLE, found.run.value))
+    most = runs[0].run.value + LOWER * abs(runs[0].run.value)
+    converged = [found for found in runs if found.ending is Ending.CONVERGED and found.run.value <= most]
+    proved = [(run.x, certificate) for run, certificate, _ in runs if certificate and certificate.is_minimum]
+    minima = tuple(proved[i][1] for i in distinct([x for x, _ in proved]))
+    return (converged or runs)[0], minima  # of equal ones, one that has converged
 
 
-def _begins(point: PyTree, starts: PyTree) -> np.ndarray:
+def flat_starts(point: PyTree, starts: PyTree) -> np.ndarray:
     """The point and the further starts as flat rows."""
     try:
-        several, _ = inputs.split(starts)
+        several, _ = inputs.split(inputs.without_integers(starts))
     except InputError as error:
         raise InputError("starts", trees.describe(starts), "floating arrays in a pytree like x0") from error
     shapes = [np.shape(leaf) for leaf in jax.tree.leaves(several)]
@@ -66,20 +64,34 @@ def _begins(point: PyTree, starts: PyTree) -> np.ndarray:
     return np.vstack([trees.flatten(point), jax.vmap(trees.flatten)(several)]).astype(np.float64)
 
 
-def _ends(solver: DefaultSolver, begins: np.ndarray) -> tuple[list[np.ndarray], Calls]:
-    """Where short runs end, as flat points with the lowest feasible ones first; and the oracle calls of all runs."""
-    remaining = iter(begins)
+def _one_by_one(solver: DefaultSolver, begins: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Where short runs end, their values, and which are infeasible. After Ctrl-C, those so far."""
+    quiet, runs = DefaultSolver(solver.problem), []
+    with closing(Bar("starts", len(begins), solver.options.progress)) as bar:
+        for begin in begins:
+            runs.append(quiet.run(begin, min(solver.steps, SEARCH_STEPS)))
+            bar.update(len(runs), "")
+            if runs[-1].status.ending is Ending.INTERRUPTED:
+                break
+    violations = np.array([run.measures.get("infeasibility", 0.0) for run in runs])
+    infeasible = ~(violations <= max(1e-6, 10 * np.nanmin(violations, initial=np.inf)))
+    return np.array([run.x for run in runs]), np.array([run.value for run in runs]), infeasible
+
+
+def _swept(solver: DefaultSolver, begins: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray] | None:
+    """The same from one compiled sweep; None unless JAX can trace the problem."""
+    problem, remaining = solver.problem, iter(begins)
+    if (compiled := solver.compiled(solver.steps)) is None:
+        return None
     found = sweep(
-        solver.prepared.problem,
-        lambda _: solver.within_bounds(next(remaining)),
-        solver.first_method(solver.steps, in_one_run=True),
+        compiled.prepared.problem,
+        lambda _: problem.tree(problem.inside(next(remaining))),
+        compiled.first_method(solver.steps, in_one_run=True),
         range(len(begins)),
         steps=min(solver.steps, SEARCH_STEPS),
         record=(),
         progress=solver.options.progress,
     )
-    rows, values = np.asarray(jax.vmap(trees.flatten)(found.x)), np.asarray(found.value, np.float64)
-    is_constrained = isinstance(solver.method, InteriorPoint)
-    infeasible = ~np.asarray(found.state.is_feasible) if is_constrained else np.zeros(len(begins))
-    ascending = [rows[i] for i in np.lexsort((values, infeasible)) if np.isfinite(values[i])]
-    return ascending, jax.tree.map(lambda counts: np.sum(np.asarray(counts), dtype=np.int64), found.calls)
+    problem.objective.calls.update({name: int(np.sum(np.asarray(n))) for name, n in found.calls.counts.items()})
+    infeasible = ~np.asarray(found.state.is_feasible) if problem.constraints else np.zeros(len(begins), bool)
+    return np.asarray(jax.vmap(trees.flatten)(found.x), np.float64), np.asarray(found.value, np.float64), infeasible

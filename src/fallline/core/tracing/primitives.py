@@ -6,17 +6,18 @@ verdict.
 
 from __future__ import annotations
 
-__all__ = ["CALLS", "COMPARISONS", "KINKED", "KNOWN"]
+__all__ = ["CALLS", "COMPARISONS", "KINKED", "KNOWN", "names"]
 
 
-def _names(text: str) -> frozenset[str]:
+def names(text: str) -> frozenset[str]:
+    """The words of a text."""
     return frozenset(text.split())
 
 
-COMPARISONS = _names("eq ne lt le gt ge")
+COMPARISONS = names("eq ne lt le gt ge")
 
 # `svd`, `eig` and their kin have kinks where singular values vanish or eigenvalues meet; callbacks cannot be read.
-KINKED = _names("""
+KINKED = names("""
     abs max min reduce_max reduce_min cummax cummin reduce_window_max reduce_window_min scatter-max scatter-min
     pmax pmin select_and_scatter select_and_scatter_add select_and_gather_add sort top_k approx_top_k argmax argmin
     sign floor ceil round rem clamp nextafter reduce_precision bitcast_convert_type eq_to le_to lt_to
@@ -24,14 +25,14 @@ KINKED = _names("""
 """)
 
 # Each evaluates one inner program on its operands.
-CALLS = _names("""
+CALLS = names("""
     jit call closed_call eval_jaxpr checkpoint remat2 composite custom_vmap_call
     custom_jvp_call custom_vjp_call custom_vjp_call_jaxpr
 """)
 
-_CONTROL = _names("cond scan while shard_map reduce reduce_window custom_linear_solve linear_solve linear_call")
+_CONTROL = names("cond scan while shard_map reduce reduce_window custom_linear_solve linear_solve linear_call")
 
-_SMOOTH = _names("""
+_SMOOTH = names("""
     add add_any sub mul div neg fma fmuladd pow integer_pow square one_minus_square sqrt rsqrt cbrt polynomial
     exp exp2 expm1 exp2m1 log log2 log1p log2p1 logistic erf erfc erf_inv
     sin cos tan asin acos atan atan2 sinh cosh tanh asinh acosh atanh sinpi cospi tanpi asinpi acospi atanpi atan2pi
@@ -45,7 +46,7 @@ _SMOOTH = _names("""
     coo_matmat coo_matvec coo_todense csr_matmat csr_matvec csr_todense
 """)
 
-_MOVES = _names("""
+_MOVES = names("""
     broadcast_in_dim reshape squeeze transpose rev pad slice dynamic_slice dynamic_update_slice concatenate split
     stack unstack tile gather scatter scatter-add scatter-sub scatter-mul select_n convert_element_type iota
     copy stage name stop_gradient optimization_barrier empty empty2 zeros_like platform_index
@@ -54,7 +55,7 @@ _MOVES = _names("""
 """)
 
 # Their operands are integers, flags or keys, or their results are: a jump is reported where such a value is made.
-_DISCRETE = _names("""
+_DISCRETE = names("""
     and or not xor reduce_and reduce_or reduce_xor shift_left shift_right_arithmetic shift_right_logical
     clz population_count mulhi is_finite unvmap_all unvmap_any unvmap_max
     random_bits random_clone random_fold_in random_seed random_split random_unwrap random_wrap random_poisson

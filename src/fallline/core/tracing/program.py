@@ -226,10 +226,10 @@ class Program:
         varying = range(first, first + self.in_tree.children()[0].num_leaves)
         return kinks(self.jaxpr, [i in varying for i in range(len(self.jaxpr.invars))])
 
-    def squares(self) -> tuple[Term, ...]:
-        """Its terms if it computes a sum of squares, up to a constant; else none."""
+    def squares(self, *, up_to_constant: bool = True) -> tuple[Term, ...]:
+        """Its terms if it computes a sum of squares, by default up to a constant; else none."""
         try:
-            return squares(self.jaxpr, len(self.jaxpr.invars) - self.in_tree.num_leaves)
+            return squares(self.jaxpr, len(self.jaxpr.invars) - self.in_tree.num_leaves, up_to_constant=up_to_constant)
         except _UNKNOWN_LAYOUT:
             return ()
 

@@ -28,7 +28,7 @@ class Term(NamedTuple):
     weight: float
 
 
-def squares(jaxpr: Any, constants: int) -> tuple[Term, ...]:
+def squares(jaxpr: Any, constants: int, *, up_to_constant: bool = True) -> tuple[Term, ...]:
     """The terms of a program that computes a sum of squares, up to a constant; empty for any other program.
 
     Its first inputs, `constants` of them, are captured arrays.
@@ -49,7 +49,7 @@ def squares(jaxpr: Any, constants: int) -> tuple[Term, ...]:
     def read(atom: Any, weight: float) -> bool:
         """Whether `weight` times the sum of an array is a sum of squares; its terms are added."""
         if is_constant(atom):
-            return True
+            return up_to_constant or not np.any(atom.val)
         equation, _ = made.get(atom, (-1, 0))
         if equation < 0:
             return False

@@ -1,0 +1,274 @@
+"""Whole calls of the default solver, with tracing, compiling, certificate and standard errors, beside the usual tool.
+
+Needs `lmfit` and `casadi`. Times are CPU seconds. Each work runs in a new process, so that a first call is one; names
+of works may be given as arguments.
+"""
+
+from __future__ import annotations
+
+import json
+import resource
+import subprocess
+import sys
+import time
+
+import numpy as np
+
+from benchmarks.timing import report
+
+SCRIPT = """
+import numpy as np
+x = np.linspace(0, 5, 200)
+y = 3 * np.exp(-0.8 * x) + 0.5 + 0.03 * np.random.default_rng(0).standard_normal(200)
+"""
+OURS = "import fallline as fl, jax.numpy as jnp\nfl.fit(lambda x, a, k, c: a * jnp.exp(-k * x) + c, x, y, [1, 1, 1])"
+LMFIT = "import lmfit\nlmfit.Model(lambda x, a, k, c: a * np.exp(-k * x) + c).fit(y, x=x, a=1, k=1, c=1)"
+
+
+def timed(call, rounds=1):
+    """The least CPU seconds of some calls, and the last result."""
+    seconds = []
+    for _ in range(rounds):
+        began = time.process_time()
+        found = call()
+        seconds.append(time.process_time() - began)
+    return min(seconds), found
+
+
+def compared(ours, peer, rounds=3):
+    """Times and values; `ours` returns a solution, and `peer` a value."""
+    first, found = timed(ours)
+    second, _ = timed(ours, rounds)
+    theirs, value = timed(peer, rounds)
+    rows = {"first call": first, "second call": second, "peer": theirs, "second call / peer": second / theirs}
+    rows |= {"value / peer's": float(found.value) / float(value), "steps": int(found.steps)}
+    return rows | {"verdict": str(found.certificate.verdict), "standard errors": found.uncertainty is not None}
+
+
+def decay(count, seed=0):
+    x = np.linspace(0, 5, count)
+    return x, 3 * np.exp(-0.8 * x) + 0.5 + 0.03 * np.random.default_rng(seed).standard_normal(count)
+
+
+def fit_with(xp):
+    import fallline as fl
+
+    return lambda x, y: fl.minimize(fl.Residuals(lambda p, x: p[0] * xp.exp(-p[1] * x) + p[2], x, y), np.ones(3))
+
+
+def with_lmfit(x, y):
+    import lmfit
+
+    return lmfit.Model(lambda x, a, k, c: a * np.exp(-k * x) + c).fit(y, x=x, a=1, k=1, c=1).chisqr / 2
+
+
+def script():
+    """A script with one fit, imports included; the peer is lmfit."""
+
+    def seconds(code):
+        before = resource.getrusage(resource.RUSAGE_CHILDREN)
+        subprocess.run([sys.executable, "-c", SCRIPT + code], check=True)
+        after = resource.getrusage(resource.RUSAGE_CHILDREN)
+        return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
+
+    numpy = OURS.replace(", jax.numpy as jnp", "").replace("jnp", "np")
+    jax, plain, peer = (min(seconds(code) for _ in range(2)) for code in (OURS, numpy, LMFIT))
+    return {"JAX model": jax, "NumPy model": plain, "peer": peer, "JAX / peer": jax / peer, "NumPy / peer": plain / peer}
+
+
+def small_fits():
+    """One fit of 200 points again, and 20 of different lengths; the peer is lmfit."""
+    import jax.numpy as jnp
+
+    rows, sets = {}, [decay(count, count) for count in range(100, 300, 10)]
+    with_lmfit(*sets[0])
+    again, each = timed(lambda: with_lmfit(*decay(200)), 30)[0], timed(lambda: [with_lmfit(*data) for data in sets])[0]
+    for name, fit in (("JAX", fit_with(jnp)), ("NumPy", fit_with(np))):
+        lengths = timed(lambda fit=fit: [fit(*data) for data in sets])[0]
+        same = timed(lambda fit=fit: fit(*decay(200)), 30)[0]
+        rows |= {f"{name}: again": same, f"{name}: again / peer": same / again}
+        rows |= {f"{name}: 20 lengths": lengths, f"{name}: 20 lengths / peer": lengths / each}
+    return rows | {"peer: again": again, "peer: 20 lengths": each}
+
+
+def million():
+    """A fit of one million points; the peer is `curve_fit`."""
+    import jax.numpy as jnp
+    from scipy.optimize import curve_fit
+
+    (x, y), fit = decay(1_000_000), fit_with(jnp)
+
+    def peer():
+        residuals = curve_fit(lambda x, a, k, c: a * np.exp(-k * x) + c, x, y, np.ones(3), full_output=True)[2]["fvec"]
+        return residuals @ residuals / 2
+
+    return compared(lambda: fit(x, y), peer, 2)
+
+
+def rosenbrock():
+    """`compat.scipy.method` in 10 variables, without derivatives; the peer is BFGS."""
+    from scipy.optimize import minimize, rosen
+
+    from fallline.compat.scipy import method
+
+    first, found = timed(lambda: minimize(rosen, np.zeros(10), method=method))
+    second = timed(lambda: minimize(rosen, np.zeros(10), method=method), 5)[0]
+    peer = timed(lambda: minimize(rosen, np.zeros(10), method="BFGS"), 5)[0]
+    rows = {"first call": first, "second call": second, "peer": peer, "second call / peer": second / peer}
+    return rows | {"verdict": str(found.certificate.verdict)}
+
+
+def logistic(columns):
+    """Logistic regression on 3,000 rows of uncentered columns with scales from 0.01 to 1,000; trust-exact."""
+    import jax.numpy as jnp
+    from scipy.optimize import minimize
+    from scipy.special import expit
+
+    import fallline as fl
+
+    random, scales = np.random.default_rng(0), np.logspace(-2, 3, columns)
+    plain = random.standard_normal((3000, columns))
+    a = (plain + 1) * scales
+    y = 1.0 * (random.random(3000) < expit(plain @ random.standard_normal(columns) / np.sqrt(columns)))
+
+    def loss(w, a, y):
+        return jnp.sum(jnp.logaddexp(0, a @ w) - y * (a @ w))
+
+    def both(w):
+        z = a @ w
+        return np.sum(np.logaddexp(0, z) - y * z), (expit(z) - y) @ a
+
+    def hessian(w):
+        p = expit(a @ w)
+        return (a.T * (p * (1 - p))) @ a
+
+    start = np.zeros(columns)
+    return compared(
+        lambda: fl.minimize(loss, start, args=(a, y)),
+        lambda: minimize(both, start, jac=True, hess=hessian, method="trust-exact").fun,
+    )
+
+
+def shared_rate():
+    """500 decay curves with one shared rate, 1,001 parameters; the peer is sparse `least_squares`."""
+    import jax.numpy as jnp
+    from scipy import sparse
+    from scipy.optimize import least_squares
+
+    import fallline as fl
+
+    random, t, group = np.random.default_rng(0), np.tile(np.linspace(0, 5, 20), 500), np.repeat(np.arange(500), 20)
+    y = random.uniform(1, 3, 500)[group] * np.exp(-0.8 * t) + 0.5 + 0.03 * random.standard_normal(len(t))
+
+    def model(p, inputs, xp=jnp):
+        return p[inputs[1]] * xp.exp(-p[1000] * inputs[0]) + p[500 + inputs[1]]
+
+    places = np.tile(np.arange(len(t)), 3), np.concatenate([group, 500 + group, np.full(len(t), 1000)])
+    pattern = sparse.csr_array((np.ones(3 * len(t)), places))
+    return compared(
+        lambda: fl.minimize(fl.Residuals(model, (t, group), y), np.ones(1001)),
+        lambda: least_squares(lambda p: model(p, (t, group), np) - y, np.ones(1001), jac_sparsity=pattern).cost,
+    )
+
+
+def ipopt(x, objective, start, rows=None, **limits):
+    """A call of IPOPT, with the building of its derivatives."""
+    import casadi as ca
+
+    problem = {"x": x, "f": objective} | ({} if rows is None else {"g": rows})
+    quiet = {"ipopt.print_level": 0, "print_time": 0, "ipopt.sb": "yes"}
+    return float(ca.nlpsol("solve", "ipopt", problem, quiet)(x0=start, **limits)["f"])
+
+
+def smoothing(count, with_peer=True):
+    """Robust smoothing with a second-difference penalty of 1e7; the peer is IPOPT."""
+    import jax.numpy as jnp
+
+    import fallline as fl
+
+    y = np.sin(np.linspace(0, 6, count)) + 0.1 * np.random.default_rng(0).standard_normal(count)
+
+    def ours():
+        return fl.minimize(
+            lambda x, y: jnp.sum(jnp.sqrt(1 + (x - y) ** 2)) + 1e7 * jnp.sum(jnp.diff(x, 2) ** 2),
+            np.zeros(count),
+            args=(y,),
+        )
+
+    def peer():
+        import casadi as ca
+
+        x = ca.SX.sym("x", count)
+        bends = x[2:] - 2 * x[1:-1] + x[:-2]
+        return ipopt(x, ca.sum1(ca.sqrt(1 + (x - y) ** 2)) + 1e7 * ca.sumsqr(bends), np.zeros(count))
+
+    return compared(ours, peer) if with_peer else alone(ours)
+
+
+def control(count, with_peer=True):
+    """Optimal control of Van der Pol's oscillator with a bounded force, by Euler's steps; the peer is IPOPT."""
+    import jax.numpy as jnp
+
+    import fallline as fl
+
+    n, h = count // 3, 30 / count
+    lower, upper = np.repeat([-np.inf, -np.inf, -0.75], n), np.repeat([np.inf, np.inf, 1.0], n)
+
+    def rows(x, join):
+        p, q, u = x[:n], x[n : 2 * n], x[2 * n :]
+        p0, q0 = join(0.0, p[:-1]), join(1.0, q[:-1])
+        return p - p0 - h * ((1 - q0**2) * p0 - q0 + u), q - q0 - h * p0
+
+    def ours():
+        return fl.minimize(
+            lambda x: h * jnp.sum(x**2),
+            np.zeros(3 * n),
+            lower=lower,
+            upper=upper,
+            constraints=lambda x: rows(x, jnp.append),
+        )
+
+    def peer():
+        import casadi as ca
+
+        x, limits = ca.SX.sym("x", 3 * n), {"lbx": lower, "ubx": upper, "lbg": 0, "ubg": 0}
+        return ipopt(x, h * ca.sumsqr(x), np.zeros(3 * n), ca.vertcat(*rows(x, ca.vertcat)), **limits)
+
+    return compared(ours, peer) if with_peer else alone(ours)
+
+
+def alone(ours):
+    seconds, found = timed(ours)
+    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1e6
+    return {"first call": seconds, "GB": peak, "steps": int(found.steps), "verdict": str(found.certificate.verdict)}
+
+
+WORKS = {
+    "script": script,
+    "small fits": small_fits,
+    "million points": million,
+    "rosenbrock": rosenbrock,
+    "logistic 190": lambda: logistic(190),
+    "logistic 210": lambda: logistic(210),
+    "shared rate": shared_rate,
+    "smoothing 2,000": lambda: smoothing(2000),
+    "control 300": lambda: control(300),
+    "control 3,000": lambda: control(3000),
+    "smoothing 10,000": lambda: smoothing(10_000, with_peer=False),
+    "smoothing 100,000": lambda: smoothing(100_000, with_peer=False),
+    "control 10,000": lambda: control(10_002, with_peer=False),
+    "control 100,000": lambda: control(100_002, with_peer=False),
+}
+
+
+def main() -> None:
+    if sys.argv[1:2] == ["--work"]:
+        print(json.dumps(WORKS[sys.argv[2]]()))
+        return
+    for name in sys.argv[1:] or WORKS:
+        command = [sys.executable, "-m", "benchmarks.solvers.whole_calls", "--work", name]
+        report(name, json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout.splitlines()[-1]))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,312 @@
+"""Derivatives of NumPy functions by differences that never leave the bounds.
+
+Each variable has a step of its own, which balances the measured rounding error against the measured higher
+differences. So the steps depend on neither the units nor the origin of a variable.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+
+import numpy as np
+
+from .functions import MOST_DENSE, Function
+from .matrices import Matrix, dense, is_dense
+from .sparsity import Coloring
+
+__all__ = ["Numerical"]
+
+_EPS = float(np.finfo(np.float64).eps)
+_TRIALS = 8  # of a step, for one column
+_GOOD = 1e-8  # a relative error of a difference with which no other step is tried
+_LONGEST = 0.1  # step, relative to the variable's size, at least 1
+_SECOND = 30.0  # how much longer the steps of second differences are than those of first ones
+_NOISE_STEPS = (1e-10, 1e-7)  # relative; the longer one sees a function that rounds its argument to 32 bits
+_MOST_DIFFERENCED = 1000  # variables for which a dense matrix of second derivatives is computed
+
+
+class Numerical(Function):
+    """A function of NumPy vectors, with differences in the place of the derivatives that are not given.
+
+    **Arguments:** `function(x)` returns a vector; `lower`, `upper`: the bounds of x; `jacobian(x)`, `curvature(x,
+    weights)` and `product(x, weights, v)`: derivatives in closed form; `pattern`: the sparsity of the Jacobian;
+    `magnitude`: the norm of the terms that cancel in the function, such as the targets of residuals; `is_scalar`:
+    whether the function is an objective, whose first derivatives vanish where they matter most.
+    """
+
+    def __init__(
+        self,
+        function: Callable[[np.ndarray], np.ndarray],
+        lower: np.ndarray,
+        upper: np.ndarray,
+        *,
+        jacobian: Callable[[np.ndarray], Matrix] | None = None,
+        curvature: Callable[[np.ndarray, np.ndarray], Matrix] | None = None,
+        product: Callable[[np.ndarray, np.ndarray, np.ndarray], np.ndarray] | None = None,
+        pattern: Matrix | None = None,
+        magnitude: float = 0.0,
+        is_scalar: bool = False,
+    ):
+        self.function, self.lower, self.upper, self.magnitude = function, lower, upper, magnitude
+        self.given_jacobian, self.given_curvature, self.given_product = jacobian, curvature, product
+        self.pattern, self.is_scalar = pattern, is_scalar
+        self.is_approximate = curvature is None and product is None
+        self.steps = np.zeros(len(lower))  # 0 until they are measured
+        self._errors, self._noise = np.zeros(len(lower)), 0.0
+        self._has_started = False
+        self._last: dict[str, tuple[bytes, Matrix]] = {}
+
+    @property
+    def derivatives(self) -> tuple[str, ...]:
+        if self.given_jacobian is None:
+            return ("finite differences",)
+        return ("given first derivatives and their differences" if self.is_approximate else "given derivatives",)
+
+    def _kept(self, name: str, x: np.ndarray, compute: Callable[[np.ndarray], Matrix]) -> Matrix:
+        key = x.tobytes()
+        if self._last.get(name, (None,))[0] != key:
+            self._last[name] = key, compute(x)
+        return self._last[name][1]
+
+    def values(self, x: np.ndarray) -> np.ndarray:
+        return self._kept("values", x, self.probe)
+
+    def probe(self, x: np.ndarray) -> np.ndarray:
+        """The function; NaN where, after the first point, it fails by arithmetic."""
+        try:
+            found = self.function(x.copy())
+        except (ArithmeticError, ValueError) as error:
+            cause = error.__cause__ or error
+            if not self._has_started or not (isinstance(cause, ArithmeticError) or "math domain" in str(cause)):
+                raise
+            return np.full(self._size, np.nan)
+        self._has_started, self._size = True, found.size
+        return np.asarray(found, np.float64)
+
+    def has_matrices(self, x: np.ndarray) -> bool:
+        most = _MOST_DIFFERENCED if self.is_approximate and self.given_jacobian else MOST_DENSE
+        return not self.is_scalar or self.given_curvature is not None or len(x) <= most
+
+    # ---- rounding errors ---------------------------------------------------------------------------
+
+    def noise(self, x: np.ndarray) -> float:
+        return self._kept("noise", x, self._measured_noise)
+
+    def _measured_noise(self, x: np.ndarray) -> float:
+        """From fourth differences along a short line (Moré and Wild 2011), inward from the bounds."""
+        here, sizes = self.values(x), np.where(x != 0, np.abs(x), 1)
+        direction = sizes * np.where(self.upper - x >= x - self.lower, 1, -1) * (1 + np.sin(np.arange(len(x))) / 2)
+        self._noise = 0.0
+        for length in _NOISE_STEPS:
+            line = np.array([here, *(self.probe(self.inside(x + i * length * direction)) for i in range(1, 7))])
+            if np.isfinite(line).all() and 2 * np.count_nonzero(np.diff(line, axis=0).any(axis=1)) >= len(line):
+                self._noise = 2 * float(np.sqrt(np.sum(np.diff(line, 4, axis=0) ** 2) / (3 * 70)))
+                break
+        return self._noise
+
+    def inside(self, x: np.ndarray) -> np.ndarray:
+        """The nearest point within the bounds."""
+        return np.minimum(np.maximum(x, self.lower), self.upper)
+
+    # ---- first derivatives -------------------------------------------------------------------------
+
+    def jacobian(self, x: np.ndarray) -> Matrix:
+        if self.given_jacobian is not None:
+            return self._kept("jacobian", x, lambda x: self.given_jacobian(x.copy()))  # type: ignore[misc]
+        return self._kept("jacobian", x, self._differences if self.pattern is None else self._compressed)
+
+    def rough_jacobian(self, x: np.ndarray) -> Matrix:
+        """The Jacobian from one more value for each variable, unless it is given."""
+        if self.given_jacobian is not None:
+            return self.jacobian(x)
+        here, steps = self.values(x), _EPS**0.5 * np.maximum(np.abs(x), 1)
+        steps = self.inside(x + np.where(x + steps <= self.upper, steps, -steps)) - x
+        columns = np.zeros((len(x), len(here)))
+        for i in np.flatnonzero(steps):
+            point = x.copy()
+            point[i] += steps[i]
+            columns[i] = (self.probe(point) - here) / steps[i]
+        return columns.T
+
+    def jacobian_error(self, x: np.ndarray) -> np.ndarray | float:
+        if self.given_jacobian is not None:
+            return 0.0
+        self.jacobian(x)
+        return self._errors
+
+    def _differences(self, x: np.ndarray) -> np.ndarray:
+        here = self.values(x)
+        if self.is_scalar or not self.steps.any():
+            self.noise(x)
+        noise = max(self._noise, _EPS * (float(np.linalg.norm(here)) + self.magnitude), np.finfo(float).tiny)
+        columns = np.zeros((len(x), len(here)))
+        for i in np.flatnonzero(self.lower < self.upper):
+            columns[i], self.steps[i], self._errors[i] = self._column(self.probe, x, here, i, noise, self.is_scalar)
+        return columns.T
+
+    def _column(
+        self, call: Callable[..., np.ndarray], x: np.ndarray, here: np.ndarray, i: int, noise: float, is_wide: bool
+    ) -> tuple[np.ndarray, float, float]:
+        """The derivative by one variable, a good step for it, and the derivative's error.
+
+        The difference has 3 points, or 5 if it `is_wide`.
+        """
+        reach, size = 2 if is_wide else 1, abs(float(x[i]))
+        low, high = float(x[i] - self.lower[i]), float(self.upper[i] - x[i])
+        shortest, longest = 4 * _EPS * size, min(_LONGEST * max(size, 1), (low + high) / (3 * reach))
+        step = min(self.steps[i] or _EPS ** (1 / 4 if is_wide else 1 / 3) * (size or 1), longest)
+        best: tuple[float, np.ndarray, float, float] = np.inf, np.full(len(here), np.nan), step, np.inf
+        for _ in range(_TRIALS):
+            step = (size + max(step, shortest)) - size  # so that the points are exact
+            first = -reach if min(low, high) >= reach * step else 0 if high >= low else -2 * reach
+            rows = [here] * (2 * reach + 1)
+            for k in range(first, first + 2 * reach + 1):
+                if k:
+                    point = x.copy()
+                    point[i] = min(max(x[i] + k * step, self.lower[i]), self.upper[i])
+                    rows[k - first] = call(point)
+            terms = _taylor(reach, first) @ (np.array(rows) - here)
+            sizes = np.sqrt(np.einsum("ij,ij->i", terms, terms)).tolist()
+            if not np.isfinite(sum(sizes)):
+                longest = step = step / 100
+                continue
+            signal, higher = (sizes[1] or sizes[0], max(sizes[2:])) if is_wide else sizes
+            rounded = max(noise, _EPS * size * sizes[0] / step)
+            if is_wide and sizes[1] < 10 * rounded:  # no curvature: the slope is all there is to measure
+                signal = max(sizes[:2])
+            rounding = min(rounded / signal, 1e6) if signal else 1e6
+            bend = 0.0 if higher <= 20 * rounded else min(higher / signal, 1e6) if signal else 1e6
+            error = rounding + bend**2
+            factor = (rounding / bend**2) ** (1 / 4 if is_wide else 1 / 3) if bend else max(rounding / 1e-11, 1)
+            factor = min(factor, 0.01) if bend > 0.3 else factor
+            better = min(step * min(max(factor, 1e-3), 1e3), longest)
+            if error < best[0] or not np.isfinite(best[0]):
+                truncated = signal * bend ** (3 if is_wide else 2)
+                best = error, terms[0] / step, better, (rounded + truncated) / step
+            if error <= _GOOD or 0.2 * step <= max(better, shortest) <= 5 * step:
+                break
+            step = better
+        return best[1:]
+
+    @functools.cached_property
+    def _coloring(self) -> Coloring:
+        return Coloring.of_jacobian(self.pattern, by_columns=True)
+
+    def _compressed(self, x: np.ndarray) -> Matrix:
+        """A sparse Jacobian from one difference for each color."""
+        steps = np.minimum(_EPS ** (1 / 3) * np.maximum(np.abs(x), 1), (self.upper - self.lower) / 3)
+        is_central = np.minimum(x - self.lower, self.upper - x) >= steps
+        signs = np.where(self.upper - x >= x - self.lower, 1, -1)
+        coloring, here = self._coloring, self.values(x)
+        near, far = (
+            coloring.matrix(np.array([self.probe(self.inside(x + seed * move)) - here for seed in coloring.seeds]))
+            for move in (signs * steps, signs * steps * np.where(is_central, -1, 2))
+        )
+        central, each = is_central[near.indices], (signs * np.where(steps > 0, steps, np.inf))[near.indices]
+        near.data = np.where(central, near.data - far.data, 4 * near.data - far.data) / (2 * each)
+        self.steps = steps
+        return near
+
+    # ---- second derivatives ------------------------------------------------------------------------
+
+    def curvature(self, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None = None) -> Matrix:
+        if self.is_approximate:
+            key = np.concatenate([x, weights, [] if basis is None else basis.ravel()])
+            return self._kept("curvature", key, lambda _: self._second(x, weights, basis, 1.0))
+        if self.given_curvature is not None:
+            matrix = self.given_curvature(x.copy(), weights)
+            matrix = matrix if is_dense(matrix) or len(x) > _MOST_DIFFERENCED else dense(matrix)
+        else:
+            matrix = np.array([self.products(x, weights)(v) for v in np.eye(len(x))])
+        return matrix if basis is None else basis.T @ (matrix @ basis)
+
+    def curvature_error(self, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None = None) -> Matrix | None:
+        return self.curvature(x, weights, basis) - self._second(x, weights, basis, 2.0) if self.is_approximate else None
+
+    def products(self, x: np.ndarray, weights: np.ndarray) -> Callable[[np.ndarray], np.ndarray]:
+        if self.given_product is not None:
+            return lambda v: self.given_product(x.copy(), weights, v.copy())  # type: ignore[misc]
+        if not self.is_approximate:
+            return super().products(x, weights)
+        return lambda v: self._slope_change(x, weights, v, _EPS ** (1 / 3) * np.maximum(np.abs(x), 1))
+
+    def _slope_change(self, x: np.ndarray, weights: np.ndarray, v: np.ndarray, steps: np.ndarray) -> np.ndarray:
+        """The derivative of Jᵀw along `v`, with no variable moved by more than its step."""
+        steps = np.minimum(steps, (self.upper - self.lower) / 2)
+        v = np.where(steps > 0, v, 0)
+        if not v.any():
+            return np.zeros(len(x))
+        length = 1 / float(np.max(np.abs(v[v != 0]) / steps[v != 0]))
+        move = length * v
+        center = np.clip(x, self.lower + np.abs(move), self.upper - np.abs(move))
+        ahead, behind = (weights @ self.jacobian(self.inside(center + s * move)) for s in (1, -1))
+        return (ahead - behind) / (2 * length)
+
+    def _second(self, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None, stretch: float) -> Matrix:
+        """`curvature` by differences whose steps are stretched by a factor."""
+        if self.given_jacobian is None and self.pattern is None:
+            return self._of_values(x, weights, basis, stretch)
+        jacobian = self.jacobian(x)
+        if self.is_scalar and basis is None:
+            return self._of_gradients(x, weights, stretch)
+        is_exact = self.pattern is None
+        sizes = np.maximum(np.abs(x), 1)
+        if is_exact and is_dense(jacobian):  # the change with which a variable would move F by its own size
+            effects = np.linalg.norm(jacobian, axis=0)
+            whole = float(np.linalg.norm(self.values(x)) + self.magnitude + np.median(effects * np.abs(x)))
+            sizes = np.fmin(sizes, whole / effects) if whole else sizes
+        steps = stretch * _EPS ** (1 / 3 if is_exact else 1 / 4) * sizes
+        if basis is None and not is_dense(jacobian):
+            coloring = Coloring.of_hessian(abs(jacobian).T @ abs(jacobian))
+            return coloring.matrix(np.array([self._slope_change(x, weights, v, steps) for v in coloring.seeds]))
+        columns = np.eye(len(x)) if basis is None else basis
+        found = np.array([self._slope_change(x, weights, v, steps) for v in columns.T]) @ columns
+        return (found + found.T) / 2
+
+    def _of_gradients(self, x: np.ndarray, weights: np.ndarray, stretch: float) -> np.ndarray:
+        """The Hessian of an objective from differences of its gradient."""
+
+        def gradient(point: np.ndarray) -> np.ndarray:
+            return weights @ self.given_jacobian(point)  # type: ignore[misc]
+
+        here, rows = weights @ self.jacobian(x), np.zeros((len(x), len(x)))
+        noise = max(_EPS * float(np.linalg.norm(here)), np.finfo(float).tiny)
+        for i in np.flatnonzero(self.lower < self.upper):
+            if stretch == 1:
+                rows[i], self.steps[i], _ = self._column(gradient, x, here, i, noise, False)
+            else:
+                rows[i] = self._slope_change(x, weights, np.eye(1, len(x), i)[0], stretch * self.steps)
+        return (rows + rows.T) / 2
+
+    def _of_values(self, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None, stretch: float) -> np.ndarray:
+        """Second differences along the columns of the basis and along the sum of each two."""
+        self.jacobian(x)  # measures the steps
+        steps = self.steps * (1 if self.is_scalar else _SECOND)
+        steps = stretch * np.minimum(
+            steps, np.minimum(_LONGEST * np.maximum(np.abs(x), 1), (self.upper - self.lower) / 9)
+        )
+        columns = np.where(steps > 0, np.eye(len(x)) if basis is None else basis.T, 0)
+        relative = np.max(np.abs(columns) / np.where(steps > 0, steps, 1), axis=1, initial=0)
+        lengths = 1 / np.where(relative > 0, relative, 1)
+        moves, moving = columns * lengths[:, None], np.flatnonzero(relative > 0)
+        reach = 2 * np.max(np.abs(moves), axis=0, initial=0)
+        center = np.clip(x, self.lower + reach, self.upper - reach)
+        here = self.values(x) if np.array_equal(center, x) else self.probe(center)
+
+        def bend(move: np.ndarray) -> float:
+            ahead, behind = self.probe(self.inside(center + move)), self.probe(self.inside(center - move))
+            return float(weights @ ((ahead - here) + (behind - here)))
+
+        found = np.zeros((len(moves), len(moves)))
+        for k, i in enumerate(moving):
+            found[i, i] = bend(moves[i])
+            for j in moving[:k]:
+                found[i, j] = found[j, i] = (bend(moves[i] + moves[j]) - found[i, i] - found[j, j]) / 2
+        return found / np.outer(lengths, lengths)
+
+
+@functools.cache
+def _taylor(reach: int, first: int) -> np.ndarray:
+    """The matrix from values at first, first + 1, … to the Taylor coefficients at 0, from the linear one on."""
+    return np.linalg.inv(np.vander(np.arange(first, first + 2 * reach + 1.0), increasing=True))[1:]

@@ -1,0 +1,53 @@
+"""Profile intervals: a parameter is fixed, the others are fitted again, and the interval ends where the objective has
+risen by a given amount, or at a bound.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import numpy as np
+
+__all__ = ["Refit", "profile_end"]
+
+Refit = Callable[[np.ndarray, int, float], tuple[np.ndarray, float]]
+"""`refit(start, i, value)`: the best flat point with coordinate i fixed at a value, and the objective there."""
+
+_MOST_REFITS = 30
+_FARTHEST = 100.0  # times the first step; an interval that is longer counts as open
+_CLOSE = 1e-4  # relative error of the root of the rise
+
+
+def profile_end(
+    refit: Refit, x: np.ndarray, lowest: float, i: int, step: np.ndarray, rise: float, bound: float
+) -> float:
+    """Where the profile of coordinate i has risen above `lowest` by `rise`; infinite where it never does.
+
+    `step` leads from the minimum `x` to where a parabola would put that point, and `bound` limits i on this side.
+    """
+    most = (bound - x[i]) / step[i]
+    if not most > 0:
+        return float(x[i])
+    inner, outer = (0.0, 0.0), (np.inf, np.inf)  # shares of the step, each with the root of its rise, which ends at 1
+    start, at, share, before = x, 0.0, min(1.0, most), inner
+    for _ in range(_MOST_REFITS):
+        place = bound if share == most else float(x[i] + share * step[i])
+        point, value = refit(start + (share - at) * step, i, place)
+        if not value - lowest <= 9 * rise and np.any(step[np.arange(len(x)) != i]):  # the others have not followed
+            point, value = min((point, value), refit(start, i, place), key=lambda found: found[1])
+        root = float(np.sqrt(max(value - lowest, 0.0) / rise))
+        if abs(root - 1) < _CLOSE or (root < 1 and share == most):
+            return place
+        if root < 1:
+            inner, start, at = (share, root), point, share
+        else:
+            outer = share, root
+        slope = (root - before[1]) / (share - before[0])
+        before, guess = (share, root), share + (1 - root) / slope if 0 < slope < np.inf else np.inf
+        if outer[0] < np.inf:
+            share = guess if inner[0] < guess < outer[0] else (inner[0] + outer[0]) / 2
+            if outer[0] - inner[0] <= 1e-5 * outer[0]:
+                break
+        elif (share := min(guess, 4 * share, most)) > _FARTHEST and not np.isfinite(bound):
+            return float(np.sign(step[i]) * np.inf)
+    return float(x[i] + share * step[i])
