@@ -73,7 +73,13 @@ def script():
 
     numpy = OURS.replace(", jax.numpy as jnp", "").replace("jnp", "np")
     jax, plain, peer = (min(seconds(code) for _ in range(2)) for code in (OURS, numpy, LMFIT))
-    return {"JAX model": jax, "NumPy model": plain, "peer": peer, "JAX / peer": jax / peer, "NumPy / peer": plain / peer}
+    return {
+        "JAX model": jax,
+        "NumPy model": plain,
+        "peer": peer,
+        "JAX / peer": jax / peer,
+        "NumPy / peer": plain / peer,
+    }
 
 
 def small_fits():

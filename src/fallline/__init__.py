@@ -28,6 +28,9 @@ from .core.stopping import below, call_budget, decrease, gradient_norm, residual
 from .core.sweep import sweep
 from .diagnosis.diagnose import Diagnosis, diagnose
 from .diagnosis.monitor import Monitor
+from .fitting.fit import fit
+from .fitting.many import Fits
+from .fitting.result import Fit
 from .solvers.minimize import minimize
 from .solvers.race import Race, race
 from .solvers.saving import load, save
@@ -64,6 +67,8 @@ __all__ = [
     "Ending",
     "FalllineError",
     "FiniteSum",
+    "Fit",
+    "Fits",
     "InputError",
     "Monitor",
     "Objective",
@@ -86,6 +91,7 @@ __all__ = [
     "diagnose",
     "escape",
     "evaluate",
+    "fit",
     "gradient_norm",
     "load",
     "minimize",

@@ -48,14 +48,16 @@ def relative_gaps(excess: np.ndarray, jacobian: Matrix, x: np.ndarray) -> np.nda
 
 
 class ActiveSet:
-    """The model at `x`. An inequality is active where its multiplier is not 0.
+    """The model at `x`. An inequality is active where its multiplier is not 0. Unless it `holds`, bounds are not.
 
     `free` marks the variables that no bound holds, and `active` the constraints; `force` is the gradient of the
     Lagrangian. `hessian`, `jacobian`, `slopes` and `violation` are in the model's coordinates, from which `lifted`
     leads to a change of x.
     """
 
-    def __init__(self, problem: HostProblem, x: np.ndarray, multipliers: np.ndarray | None = None):
+    def __init__(
+        self, problem: HostProblem, x: np.ndarray, multipliers: np.ndarray | None = None, *, holds: bool = True
+    ):
         self.problem, self.x, rows = problem, x, problem.constraints
         self.value, self.force = problem.objective.first_order(x)
         self.multipliers, self.active, self.off = np.zeros(0), np.zeros(0, bool), np.zeros(0)
@@ -69,7 +71,7 @@ class ActiveSet:
             self.gaps = relative_gaps(rows.excess(x), self.rows, x)
             self.gap, self.force = float(np.max(self.gaps)), self.force + self.multipliers @ self.rows
         pushed = ((x <= problem.lower) & (self.force > 0)) | ((x >= problem.upper) & (self.force < 0))
-        self.free = ~pushed & (problem.lower < problem.upper)
+        self.free = ~(pushed & holds) & (problem.lower < problem.upper)
         self.root, self.basis, self.condition = None, None, 1.0
         self.blur = 0.0  # the relative error of a Jacobian by differences
         if isinstance(problem.objective, Squares) and len(x) <= MOST_DENSE and self.free.any():

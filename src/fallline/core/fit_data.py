@@ -12,7 +12,7 @@ from . import trees
 from .errors import InputError, is_traced
 from .inputs import as_numpy, as_unrounded_arrays
 
-__all__ = ["FitData", "as_days", "fit_data", "numbers"]
+__all__ = ["FitData", "as_days", "fit_data", "numbers", "whitener"]
 
 _OMIT = "finite numbers; nan_policy='omit' leaves out the points with missing values"
 
@@ -83,12 +83,12 @@ def fit_data(inputs: PyTree, targets: Any, sigma: Any, sigma_x: Any, omits: bool
         raise InputError("sigma_x", f"shape {np.shape(sigma_x)}", expected)
     data = FitData(inputs, targets, sigma, sigma_x, None, None, 0, integers)
     if is_traced(data[:4]):
-        return data._replace(sigma=None, whitener=_whitener(sigma)) if is_matrix else data
+        return data._replace(sigma=None, whitener=whitener(sigma)) if is_matrix else data
     if not omits:
         _refuse_missing(data, given)
     data = _without_missing(data, is_matrix)
     if is_matrix:
-        return data._replace(sigma=None, whitener=_whitener(data.sigma))
+        return data._replace(sigma=None, whitener=whitener(data.sigma))
     if data.sigma is not None and not np.all(np.asarray(data.sigma) > 0):
         raise InputError("sigma", f"a smallest entry of {np.min(np.asarray(data.sigma)):g}", "positive numbers")
     if data.sigma_x is not None and not np.all(np.asarray(data.sigma_x) >= 0):
@@ -148,7 +148,8 @@ def _without_missing(data: FitData, is_matrix: bool) -> FitData:
     return FitData(inputs, targets, sigma, sigma_x, None, kept, total - int(counts.sum()), data.integers)
 
 
-def _whitener(covariance: Any) -> Any:
+def whitener(covariance: Any) -> Any:
+    """L⁻¹ for the covariance matrix L Lᵀ."""
     if is_traced(covariance):
         return jax.numpy.linalg.inv(jax.numpy.linalg.cholesky(covariance))
     from scipy.linalg import solve_triangular

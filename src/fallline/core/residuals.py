@@ -61,6 +61,7 @@ class Residuals(LeastSquares):
     kept: Any
     omitted: int = eqx.field(static=True)
     integers: tuple[bool, ...] = eqx.field(static=True)
+    is_part: bool = eqx.field(static=True)  # of a global fit, so that it may have fewer points than parameters
 
     def __init__(
         self,
@@ -93,7 +94,7 @@ class Residuals(LeastSquares):
         self.inputs, self.targets, self.sigma, self.sigma_x, self.whitener, self.kept, *counts = data
         self.omitted, self.integers = counts
         self.model, self.absolute_sigma, self.loss, self.loss_scale = model, absolute_sigma, loss, loss_scale
-        self.consts = []
+        self.consts, self.is_part = [], False
         if loss == "poisson":
             _check_counts(self.targets, sigma)
 
@@ -201,7 +202,7 @@ class Residuals(LeastSquares):
             )
         if not leaves or not all(jnp.issubdtype(a.dtype, jnp.inexact) for a in leaves):
             raise InputError("model", f"{self.label} returning {got}", "real or complex numbers")
-        if self.targets is None:
+        if self.targets is None or self.is_part:
             return
         is_complex = jnp.iscomplexobj(leaves[0]) or jnp.iscomplexobj(self.targets)
         count, free = np.size(self.targets if self.kept is None else self.kept) * (1 + is_complex), trees.flat_size(x)

@@ -22,7 +22,7 @@ from ..parts.host.objectives import Squares
 from .identifiability import combinations
 from .profile import Refit, profile_end
 
-__all__ = ["Uncertainty", "rounded", "uncertainty"]
+__all__ = ["Uncertainty", "inverse_curvature", "rounded", "uncertainty"]
 
 _MOST_PARAMETERS = 5000  # whose covariance matrix takes 200 MB
 _POOR = 0.2  # how far the rise at one standard error may be from that of a parabola, relative to it
@@ -37,7 +37,8 @@ class Uncertainty:
     variances where the data do not determine a parameter, and NaN for those at a bound or fixed; `intervals`: by name,
     68% intervals from the profile for parameters whose standard error would mislead; `freedom`: the number of data
     minus that of parameters; `variance`: s², the reduced χ² (both None for a likelihood); `rise`: that of the objective
-    at one standard error of each parameter, with the others fitted again.
+    at one standard error of each parameter, with the others fitted again; `flat`: the directions that the data do not
+    determine, as rows, if there are any.
     """
 
     names: tuple[str, ...]
@@ -47,6 +48,13 @@ class Uncertainty:
     freedom: int | None = None
     variance: float | None = None
     rise: np.ndarray | None = None
+    flat: np.ndarray | None = None
+    rest: np.ndarray | None = None
+
+    @property
+    def determined(self) -> np.ndarray:
+        """The covariance across the directions `flat`, which is finite for all parameters that were fitted."""
+        return self.covariance if self.rest is None else self.rest
 
     @property
     def standard_errors(self) -> np.ndarray:
@@ -62,6 +70,10 @@ class Uncertainty:
 
     def __str__(self) -> str:
         width = max(map(len, self.names))
+        return "\n".join(f"  {name:{width}}  {words}" for name, words in zip(self.names, self.in_words(), strict=True))
+
+    def in_words(self) -> list[str]:
+        """Each value with its error."""
         lines = []
         for name, value, error in zip(self.names, self.values, self.standard_errors, strict=True):
             if name in self.intervals:
@@ -73,8 +85,8 @@ class Uncertainty:
                 sure = "not determined by the data"
             else:
                 sure = f"± {rounded(error, error)}"
-            lines.append(f"  {name:{width}}  {rounded(value, error)}  {sure}")
-        return "\n".join(lines)
+            lines.append(f"{rounded(value, error)}  {sure}")
+        return lines
 
 
 def rounded(number: float, error: float) -> str:
@@ -103,7 +115,7 @@ def uncertainty(at: ActiveSet, refit: Refit) -> tuple[Uncertainty | None, tuple[
     if n > _MOST_PARAMETERS:
         return None, (f"no standard errors: they are computed for at most {_MOST_PARAMETERS} parameters",)
     is_fit = isinstance(objective, Squares) and not statistics.is_likelihood
-    inverse = _inverse(at, is_linear=is_fit and getattr(objective, "loss", None) is None)
+    inverse = inverse_curvature(at, is_linear=is_fit and getattr(objective, "loss", None) is None)
     if inverse is None:
         return None, ("no standard errors: the data do not determine all parameters",)
     inside, freedom, variance = inverse.matrix, None, None
@@ -124,8 +136,12 @@ def uncertainty(at: ActiveSet, refit: Refit) -> tuple[Uncertainty | None, tuple[
         covariance[np.ix_(places, places)] = inside
     rise[places] = 0.5 * np.diagonal(inside) / np.diagonal(inverse.matrix)
     is_open = inverse.flat.any(axis=0)
+    flat, rest = None, None
+    if is_open.any():
+        flat, rest = np.zeros((len(inverse.flat), n)), covariance.copy()
+        flat[:, places] = inverse.flat
     covariance[places[is_open], places[is_open]] = np.inf
-    found = Uncertainty(problem.names, at.x, covariance, {}, freedom, variance, rise)
+    found = Uncertainty(problem.names, at.x, covariance, {}, freedom, variance, rise, flat, rest)
     if n <= MOST_DENSE:
         found = dataclasses.replace(found, intervals=_intervals(at, found, inverse.matrix, refit))
     if not is_open.any():
@@ -135,7 +151,7 @@ def uncertainty(at: ActiveSet, refit: Refit) -> tuple[Uncertainty | None, tuple[
     return found, (f"the data do not determine {', '.join(names)}" + f", only {' and '.join(known)}" * bool(known),)
 
 
-def _inverse(at: ActiveSet, *, is_linear: bool) -> _Inverse | None:
+def inverse_curvature(at: ActiveSet, *, is_linear: bool) -> _Inverse | None:
     """(JᵀJ)⁻¹ if it `is_linear`, else H⁻¹, for the free variables; None for many whose matrix is singular."""
     objective: Any = at.problem.objective
     rounding = at.k * at.problem.rounding

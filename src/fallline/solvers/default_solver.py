@@ -87,6 +87,12 @@ class DefaultSolver:
             else found
         )
 
+    def finish(self, run: Run) -> Solved:
+        """The certified end of a run, which goes on if it was cut short."""
+        if run.status.ending is Ending.STEP_LIMIT and run.steps < self.steps:
+            run = self.run(run.x, self.steps - run.steps).after(run)
+        return self._certified(run)
+
     def run(self, start: np.ndarray, steps: int) -> Run:
         """One run on the host, without a certificate."""
         problem, given = self.problem, (self.problem.inside(start), steps, self.options, self.each_step)
@@ -186,18 +192,21 @@ class DefaultSolver:
         is_partial = any(isinstance(function, Compiled) and not function.has_all_modes for function in functions)
         return None if is_partial else self.problem.traced()
 
-    def certify(self, run: Run) -> Solved:
-        """The certificate by factorizations; where that proves no minimum, or cannot apply, the general one."""
+    def certify(self, run: Run, *, is_thorough: bool = True) -> Solved:
+        """The certificate by factorizations; where that proves no minimum, or cannot apply, the general one.
+
+        Unless it `is_thorough`, only the first is tried.
+        """
         problem, x, model, first = self.problem, run.x, None, None
         has_model = problem.constraints is None or run.multipliers is not None
         has_model = has_model and (problem.constraints is not None or problem.objective.function.has_matrices(x))
         is_smooth = all(function.is_smooth for function in problem.functions)
         is_plain = is_smooth and problem.dtype == np.float64
-        if has_model and (is_plain or len(x) > MOST_DENSE or self._examinable() is None):
+        if has_model and (is_plain or not is_thorough or len(x) > MOST_DENSE or self._examinable() is None):
             with np.errstate(all="ignore"):
                 model = ActiveSet(problem, x, run.multipliers)
             first = certify_by_factors(model)
-            if first.is_minimum and (is_smooth or self._is_clear_of_kinks(x, first)):
+            if not is_thorough or (first.is_minimum and (is_smooth or self._is_clear_of_kinks(x, first))):
                 return Solved(run, first, model)
             if (is_smooth and not self._is_small()) or (problem.constraints and not self._is_small()):
                 return Solved(run, self._unless_kinked(first, is_smooth), model)

@@ -1,0 +1,184 @@
+"""The arguments of `fit` as a model and its data sets: columns by name, dates, groups."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection, Mapping
+from typing import Any
+
+import jax
+import numpy as np
+
+from ..core.errors import InputError, check_choice
+from ..core.fit_data import as_days, numbers
+from ..core.inputs import as_numpy
+from ..core.residuals import Residuals
+from .equation import parse_equation
+from .formula import Formula
+from .model import Model, of_formula, of_function
+
+__all__ = ["DataSet", "Reader", "groups_of", "read"]
+
+
+@dataclasses.dataclass(frozen=True)
+class DataSet:
+    """Inputs and measured values with their errors. `options` are the other arguments of `Residuals`."""
+
+    x: Any
+    y: Any
+    sigma: Any = None
+    sigma_x: Any = None
+    options: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+
+    def residuals(self, model: Model) -> Residuals:
+        """The problem of fitting a model to them."""
+        if self.sigma_x is not None and isinstance(self.x, dict) and len(self.x) == 1:
+            ((name, x),) = self.x.items()
+            inner = model.function
+            model = dataclasses.replace(model, function=lambda x, *p: inner({name: x}, *p))
+            return dataclasses.replace(self, x=x).residuals(model)
+        return Residuals(model, self.x, self.y, self.sigma, sigma_x=self.sigma_x, **self.options)
+
+    def rows(self, rows: np.ndarray) -> DataSet:
+        """The data set of some points."""
+        count = len(self.y)
+
+        def some(a: Any) -> Any:
+            return a[rows] if np.shape(a)[:1] == (count,) else a[..., rows] if np.shape(a)[-1:] == (count,) else a
+
+        is_matrix = np.shape(self.sigma) == (count, count) != np.shape(self.y)
+        sigma = self.sigma[np.ix_(rows, rows)] if is_matrix else some(self.sigma)
+        return DataSet(jax.tree.map(some, self.x), self.y[rows], sigma, some(self.sigma_x), self.options)
+
+
+@dataclasses.dataclass
+class Reader:
+    """Converts inputs as it has converted the first ones: dates count from the same `origins`.
+
+    `columns` are those that the model takes: by name for a formula, else in their order. `labels` name x and y.
+    """
+
+    columns: tuple[str, ...] = ()
+    by_name: bool = False
+    labels: tuple[str, str] = ("x", "y")
+    origins: dict[str, np.datetime64] = dataclasses.field(default_factory=dict)
+
+    def __call__(self, x: Any) -> Any:
+        """The inputs of the model from a table, a dictionary, arrays, or the one column that the model takes."""
+        if self.columns and (isinstance(x, Mapping) or hasattr(x, "columns")):
+            x = [_column("x", name, x) for name in self.columns]
+        elif self.columns:
+            x = [x] if len(self.columns) == 1 else list(x)
+        elif isinstance(x, Mapping):
+            return {name: self._array(str(name), a) for name, a in x.items()}
+        elif isinstance(x, tuple) and x and np.ndim(x[0]):
+            return tuple(self._array(f"x[{i}]", a) for i, a in enumerate(x))
+        else:
+            return self._array("x", x)
+        arrays = [self._array(name, a) for name, a in zip(self.columns, x, strict=True)]
+        return (
+            dict(zip(self.columns, arrays, strict=True))
+            if self.by_name
+            else arrays[0]
+            if len(x) == 1
+            else tuple(arrays)
+        )
+
+    def _array(self, name: str, value: Any) -> np.ndarray:
+        try:
+            days = as_days(value, self.origins.get(name))
+            array = days[0] if days else value if np.ma.isMaskedArray(value) else as_numpy(value)
+        except (TypeError, ValueError):
+            raise InputError(name, type(value).__name__, "an array of numbers or dates") from None
+        if days and days[1] is not None:
+            self.origins[name] = days[1]
+        return array if array.dtype.kind in "iub" else _wide(name, array)
+
+
+def _wide(argument: str, value: Any) -> Any:
+    """Numbers in 64 bits; a masked array stays one."""
+    if value is None:
+        return None
+    array = value if np.ma.isMaskedArray(value) else np.asarray(numbers(argument, value, "numbers"))
+    return array.astype(np.result_type(array.dtype, np.float64), copy=False)
+
+
+def _names(data: Any) -> dict[str, Any]:
+    """The columns of a table by their names as text."""
+    if not (isinstance(data, Mapping) or hasattr(data, "columns") or getattr(getattr(data, "dtype", 0), "names", 0)):
+        raise InputError("data", type(data).__name__, "a data frame, or a dictionary of columns")
+    keys = data if isinstance(data, Mapping) else data.columns if hasattr(data, "columns") else data.dtype.names
+    return {str(key): key for key in keys}
+
+
+def _column(argument: str, given: Any, data: Any) -> Any:
+    """The column that a text names; anything else as it is."""
+    if not isinstance(given, str):
+        return given
+    if data is None:
+        raise InputError(argument, repr(given), "an array, or the name of a column together with data=")
+    check_choice(argument, given, names := _names(data))
+    return data[names[given]]
+
+
+def read(
+    model: Any, x: Any, y: Any, p0: Any, data: Any, errors: tuple[Any, Any], by: Any, declared: Collection[str]
+) -> tuple[Model, DataSet, Reader]:
+    """The model and all data. `errors` are `sigma` and `sigma_x`; `declared` are names known to be parameters."""
+    if isinstance(model, str | Formula):
+        if data is None:
+            if x is None or y is None:
+                raise InputError("data", None, "a table with the columns of the formula, or the arguments x and y")
+            is_table = isinstance(x, Mapping) or hasattr(x, "columns")
+            data = {name: x[key] for name, key in _names(x).items()} if is_table else {"x": x}
+            data, y = data | {"y": y}, "y"
+        columns, reserved = list(_names(data)), [name for name in (*errors, by) if isinstance(name, str)]
+        if isinstance(model, str):
+            left, model = parse_equation(model, columns, parameters=declared, reserved=reserved)
+            if y is None or (y == "y" if isinstance(y, str) else False):
+                y = left.text if isinstance(left.tree, str) and left.text in columns else _left_side(left, data)
+        reader = Reader(tuple(name for name in model.names if name in columns), True)
+        found, x = of_formula(model, columns, list(p0) if isinstance(p0, Mapping) else ()), data
+    else:
+        if x is None or y is None:
+            raise InputError("x" if x is None else "y", None, "an array, or the name of a column together with data=")
+        names = [x] if isinstance(x, str) else x if isinstance(x, list | tuple) and isinstance(x[0], str) else ()
+        found, reader = of_function(model, p0), Reader(tuple(names))
+        x = {name: _column("x", name, data) for name in names} or x
+    x_label = reader.columns[0] if reader.columns else getattr(x, "name", None)
+    reader.labels = str(x_label or "x"), y if isinstance(y, str) else str(getattr(y, "name", None) or "y")
+    sigma, sigma_x = (_wide(name, _column(name, a, data)) for name, a in zip(("sigma", "sigma_x"), errors, strict=True))
+    whole = DataSet(reader(x), _wide("y", _column("y", y, data)), sigma, sigma_x)
+    shapes = [np.shape(a) for a in jax.tree.leaves(whole.x) if np.ndim(a)]
+    if whole.y.ndim == 1 and shapes and (reader.by_name or len(shapes[0]) == 1) and shapes[0] != whole.y.shape:
+        if reader.by_name or not _gives(found, whole):
+            raise InputError("y", f"{len(whole.y)} numbers", f"as many as {reader.labels[0]} has, {shapes[0][0]}")
+    return found, whole, reader
+
+
+def _gives(model: Model, data: DataSet) -> bool:
+    """Whether the model gives as many numbers as were measured, as one for bins does from their edges."""
+    try:
+        with np.errstate(all="ignore"):
+            return np.shape(model(np.ones(len(model.names)), data.x)) == data.y.shape
+    except Exception:  # the fit will name it
+        return True
+
+
+def _left_side(left: Formula, data: Any) -> np.ndarray:
+    with np.errstate(all="ignore"):
+        return left({name: _wide(name, _column("model", name, data)) for name in left.names}, np)
+
+
+def groups_of(by: Any, data: Any, count: int) -> tuple[list[Any], list[np.ndarray]]:
+    """The labels of the groups in the order of their first points, and the rows of each."""
+    import pandas as pd
+
+    is_several = isinstance(by, list | tuple) and data is not None and len(by) != count
+    columns = [np.asarray(_column("by", one, data)) for one in (by if is_several else [by])]
+    if any(column.shape != (count,) for column in columns):
+        raise InputError("by", f"shape {columns[0].shape}", f"a label for each of the {count} points")
+    index = pd.MultiIndex.from_arrays(columns) if is_several else pd.Index(columns[0])
+    codes, labels = index.factorize(use_na_sentinel=False)
+    order = np.argsort(codes, kind="stable")
+    return list(labels), np.split(order, np.cumsum(np.bincount(codes))[:-1])

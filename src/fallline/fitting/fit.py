@@ -1,0 +1,141 @@
+"""`fit`: a model and data in, parameters with their errors out. A thin layer over `Residuals` and the default solver."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+
+from ..certification.certify import full_precision
+from ..core.debugging import allows_nonfinite
+from ..core.errors import InputError, check_choice, check_count
+from ..core.progress import check_progress
+from ..solvers.default_solver import DEFAULT_STEPS
+from .data_sets import DataSet, groups_of, read
+from .formula import Formula
+from .many import Fits, Grouped, Stack, fit_many
+from .result import Fit
+from .shared import fit_shared
+from .single import Task, fit_one
+
+__all__ = ["fit"]
+
+
+@allows_nonfinite
+def fit(
+    model: Callable[..., Any] | str | Formula,
+    x: Any = None,
+    y: Any = None,
+    p0: Mapping[str, Any] | Sequence[Any] | None = None,
+    *,
+    data: Any = None,
+    sigma: Any = None,
+    absolute_sigma: bool = False,
+    sigma_x: Any = None,
+    loss: str = "linear",
+    loss_scale: float = 1.0,
+    nan_policy: str = "raise",
+    lower: Any = None,
+    upper: Any = None,
+    fixed: Mapping[str, float] | Collection[str] = (),
+    constraints: Any = None,
+    by: Any = None,
+    shared: Collection[str] = (),
+    mesh: jax.sharding.Mesh | None = None,
+    steps: int = DEFAULT_STEPS,
+    progress: bool | str = "auto",
+) -> Fit | Fits:
+    """Fit a model to data in float64, and certify that the parameters are those of a minimum.
+
+    **Arguments:**
+    - `model`: a function `model(x, a, k)` written in NumPy or JAX, or a formula such as `"signal = a*exp(-k*time)"`.
+    - `x`, `y`: the inputs and the measured values: arrays, lists, pandas objects, or names of columns of `data`. Several
+      inputs are a tuple. Dates count as days since the earliest. If `y` has more axes than the model returns, each of
+      its rows is fitted on its own.
+    - `p0`: starts by name, or in the order of the parameters. Missing ones are searched for, and so are all if the fit
+      from the given ones fails. For many fits a start may be an array with one number for each.
+    - `data`: a data frame, or a dictionary of columns.
+    - `sigma`, `absolute_sigma`, `sigma_x`, `loss`, `loss_scale`, `nan_policy`: as for `Residuals`: errors of y or their
+      covariance matrix, errors of x, a robust loss or `"poisson"` for counts, and `"omit"` for missing values.
+    - `lower`, `upper`: bounds by name, in the order of the parameters, or one for all.
+    - `fixed`: values by name of parameters that are not fitted, or the names of those that keep their start.
+    - `constraints`: texts such as `"a + c = 1"` or `"k <= 2*a"`; functions of parameters by name that should be 0; or
+      SciPy's constraints on the vector of parameters. One, or a list.
+    - `by`: a label for each point, or the names of such columns: each group is fitted on its own.
+    - `shared`: parameters that all groups have in common. The groups are then one global fit.
+    - `mesh`: JAX's devices, over which many fits are spread.
+    - `steps`: the step limit; `progress`: a bar on stderr, by default in a terminal.
+
+    **Returns:** a `Fit`; for several independent data sets `Fits`, in which each has its own status.
+
+    **Raises:** `InputError` where an argument cannot be used.
+
+    **Example:**
+
+    >>> time, signal = [0, 1, 2, 3, 4, 5], [3.02, 1.31, 0.63, 0.26, 0.13, 0.04]
+    >>> found = fit("a*exp(-k*x)", time, signal)
+    >>> print(found.uncertainty)
+      a  3.014  ± 0.020
+      k  0.812  ± 0.012
+    >>> print(found.certificate.verdict, found.derived("log(2)/k"))
+    local minimum 0.854 ± 0.013
+    """
+    check_count("steps", steps, 0)
+    check_progress(progress)
+    fixed, shared = ([names] if isinstance(names, str) else names for names in (fixed, shared))
+    declared = {name for given in (p0, lower, upper) if isinstance(given, Mapping) for name in given}
+    with jax.enable_x64(True), full_precision():
+        function, whole, reader = read(model, x, y, p0, data, (sigma, sigma_x), by, {*declared, *fixed, *shared})
+        options = {"absolute_sigma": absolute_sigma, "loss": loss, "loss_scale": loss_scale, "nan_policy": nan_policy}
+        whole = dataclasses.replace(whole, options=options)
+        task = _task(function, p0, lower, upper, fixed, constraints, steps, reader)
+        for name in shared:
+            check_choice("shared", name, function.names)
+        if by is not None:
+            sets: Grouped | Stack = Grouped(whole, *groups_of(by, data, len(whole.y)))
+        elif _is_stack(task, whole):
+            sets = Stack(whole)
+        elif shared:
+            raise InputError("shared", list(shared), "none without several data sets: give by= too")
+        elif task.start.ndim > 1:
+            raise InputError("p0", f"starts of shape {task.start.shape[:-1]}", "one number for each parameter")
+        else:
+            return fit_one(task, whole, progress)
+        if task.start.ndim > 1 and task.start[..., 0].size != len(sets):
+            raise InputError("p0", f"starts of shape {task.start.shape[:-1]}", f"one number, or {len(sets)} of them")
+        return fit_shared(task, sets, shared, progress) if shared else fit_many(task, sets, mesh, progress)
+
+
+def _task(model: Any, p0: Any, lower: Any, upper: Any, fixed: Any, constraints: Any, steps: int, reader: Any) -> Task:
+    start, defaults = model.vector("p0", p0), model.vector("model", model.defaults)
+    start = np.where(np.isnan(start), defaults, start)
+    low, high = model.vector("lower", lower, -np.inf), model.vector("upper", upper, np.inf)
+    if np.isinf(start).any() or low.ndim > 1 or high.ndim > 1:
+        raise InputError("p0" if np.isinf(start).any() else "lower and upper", "other values", "one finite number each")
+    for name, least, most in zip(model.names, low, high, strict=True):
+        if not least <= most:
+            raise InputError("upper", f"{name}={most:g}", f"at least its lower bound, {least:g}")
+    for name in fixed:
+        check_choice("fixed", name, model.names)
+        i = model.names.index(name)
+        value = model.vector("fixed", fixed)[..., i] if isinstance(fixed, Mapping) else start[..., i]
+        if np.ptp(value) != 0:  # NaN too
+            raise InputError("fixed", repr(name), f"one value for it, such as fixed={{'{name}': 1.0}}")
+        low[i] = high[i] = start[..., i] = np.max(value)
+    return Task(model, np.clip(start, low, high), low, high, constraints, steps, reader)
+
+
+def _is_stack(task: Task, whole: DataSet) -> bool:
+    """Whether y has a row for each of several data sets."""
+    arrays = jax.tree.leaves(whole.x)
+    if whole.y.ndim < 2 or not all(np.shape(a)[-1:] in ((), whole.y.shape[-1:]) for a in arrays):
+        return False
+    first = np.nan_to_num(task.start.reshape(-1, task.start.shape[-1])[0], nan=1.0)
+    try:
+        with np.errstate(all="ignore"):
+            return np.shape(task.model(first, whole.x)) == whole.y.shape[-1:]
+    except Exception:  # the fit will name it
+        return False

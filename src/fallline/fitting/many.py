@@ -1,0 +1,327 @@
+"""Many independent fits of one model, each with its own status, verdict and standard errors."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+from typing import TYPE_CHECKING, Any
+
+import jax
+import numpy as np
+
+from ..core.certificate import Verdict
+from ..core.errors import InputError
+from ..core.progress import Bar, interruptible
+from ..core.result import Quality, Result
+from .data_sets import DataSet
+from .result import Fit
+from .single import Task, fit_one, searched
+from .vectorized import Batch, Block, batch_for
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+__all__ = ["Fits", "Grouped", "Stack", "fit_many"]
+
+_MANY = 50  # data sets from which compiling a batch pays
+_BLOCK_POINTS = 4_000_000  # of the data sets that are in memory as one block
+_SAMPLED = 12  # data sets that are searched for the starts of all
+_UNSTARTED = "interrupted"
+
+
+@dataclasses.dataclass(frozen=True)
+class Stack:
+    """Data sets as the rows of y, which may have any number of axes before its last."""
+
+    whole: DataSet
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """That of the fits."""
+        return self.whole.y.shape[:-1]
+
+    @property
+    def labels(self) -> Sequence[Any]:
+        """Their numbers."""
+        return range(len(self))
+
+    @property
+    def lengths(self) -> np.ndarray:
+        """How many points each has."""
+        return np.broadcast_to(self.whole.y.shape[-1], len(self))
+
+    def __len__(self) -> int:
+        return int(np.prod(self.shape))
+
+    def _rows(self, a: Any, which: Any) -> Any:
+        return a.reshape(-1, a.shape[-1])[which] if np.shape(a) == self.whole.y.shape else a
+
+    def __getitem__(self, i: Any) -> DataSet:
+        rows = {name: self._rows(getattr(self.whole, name), i) for name in ("y", "sigma", "sigma_x")}
+        return dataclasses.replace(self.whole, **rows)
+
+    def some(self, which: np.ndarray) -> tuple[DataSet, np.ndarray | None]:
+        """Consecutive data sets as rows of one length, and which of their points exist."""
+        return self[slice(which[0], which[-1] + 1)], None
+
+
+@dataclasses.dataclass(frozen=True)
+class Grouped:
+    """Data sets as groups of the points of one table."""
+
+    whole: DataSet
+    labels: Sequence[Any]
+    rows: list[np.ndarray]
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """That of the fits."""
+        return (len(self),)
+
+    @functools.cached_property
+    def lengths(self) -> np.ndarray:
+        """How many points each has."""
+        return np.array([len(rows) for rows in self.rows])
+
+    def __len__(self) -> int:
+        return len(self.rows)
+
+    def __getitem__(self, i: int) -> DataSet:
+        return self.whole.rows(self.rows[i])
+
+    def some(self, which: np.ndarray) -> tuple[DataSet, np.ndarray | None]:
+        """Consecutive data sets as rows of the greatest length, and which of their points exist."""
+        lengths, steps = self.lengths[which, None], np.arange(self.lengths.max())
+        places = np.cumsum(lengths)[:, None] - lengths + np.minimum(steps, lengths - 1)
+        return self.whole.rows(np.concatenate([self.rows[i] for i in which])[places]), steps < lengths
+
+
+class Fits(Result):
+    """The results of independent fits, as arrays with an entry for each; `fits[label]` is the whole `Fit` of one.
+
+    `x` (or `params`) and `errors` have an array for each name; `values` and `covariance` have the parameters on their
+    last axes. `status` is how each fit has ended, in words: "bad input" where its data cannot be fitted, and `reasons`
+    then says why, by label. `verdict` is that of its certificate. `success`, `chi2`, `r2`, `points` and `omitted` are
+    those of `Fit`.
+    """
+
+    def __init__(self, task: Task, sets: Grouped | Stack):
+        self._task, self._sets, self.labels, self.names = task, sets, sets.labels, task.model.names
+        count, n = len(sets), len(self.names)
+        self.values, self.covariance = np.full((count, n), np.nan), np.full((count, n, n), np.nan)
+        self.chi2, self.r2 = np.full(count, np.nan), np.full(count, np.nan)
+        self.points, self.omitted = np.zeros(count, int), np.zeros(count, int)
+        self.status, self.verdict = np.full(count, _UNSTARTED, object), np.full(count, None, object)
+        self.reasons: dict[Any, str] = {}
+
+    def _shaped(self) -> Fits:
+        for name in ("values", "covariance", "chi2", "r2", "points", "omitted", "status", "verdict"):
+            setattr(self, name, getattr(self, name).reshape(*self._sets.shape, *getattr(self, name).shape[1:]))
+        return self
+
+    @property
+    def x(self) -> dict[str, np.ndarray]:
+        """The parameters by name."""
+        return dict(zip(self.names, np.moveaxis(self.values, -1, 0), strict=True))
+
+    params = x
+
+    @property
+    def errors(self) -> dict[str, np.ndarray]:
+        """The standard errors by name."""
+        return {name: np.sqrt(self.covariance[..., i, i]) for i, name in enumerate(self.names)}
+
+    @property
+    def success(self) -> np.ndarray:
+        """Which fits have converged."""
+        return self.status == "converged"
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """The first reasons to doubt a fit, each with its label."""
+        said = [f"{label!r}: {reason}" for label, reason in list(self.reasons.items())[:5]]
+        return (*said, *[f"and {len(self.reasons) - 5} more, in `reasons`"] * (len(self.reasons) > 5))
+
+    @property
+    def quality(self) -> Quality | None:
+        """The median R², beside that of a constant."""
+        known = self.r2[np.isfinite(self.r2)]
+        return Quality("median R²", float(np.median(known)), 0.0, "a constant", True) if known.size else None
+
+    def __len__(self) -> int:
+        return len(self._sets)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.labels)
+
+    def __getitem__(self, label: Any) -> Fit:
+        if isinstance(self._sets, Stack):
+            i = int(np.arange(len(self)).reshape(self._sets.shape if isinstance(label, tuple) else -1)[label])
+        elif label in self.labels:
+            i = self.labels.index(label)
+        else:
+            raise KeyError(label)
+        start = self.values.reshape(len(self), -1)[i]
+        with jax.enable_x64(True):
+            return fit_one(dataclasses.replace(self._task, start=start), self._sets[i])
+
+    def to_frame(self) -> pd.DataFrame:
+        """A table with a row for each fit: parameters, their errors, χ², R², points, status and verdict."""
+        import pandas as pd
+
+        columns = {
+            key: a for name in self.names for key, a in ((name, self.x[name]), (f"{name} error", self.errors[name]))
+        }
+        for name in ("chi2", "r2", "points", "omitted", "status", "verdict"):
+            columns[name + "_" * (name in columns)] = getattr(self, name)
+        return pd.DataFrame({name: a.ravel() for name, a in columns.items()}, pd.Index(self.labels))
+
+    def __str__(self) -> str:
+        counts = ", ".join(f"{count} {status}" for status, count in Counter(self.status.ravel().tolist()).most_common())
+        lines = [f"{len(self)} fits of {self._task.model.text}: {counts}", *[str(self.quality)] * bool(self.quality)]
+        for name, values in self.x.items() if self.success.any() else ():
+            low, middle, high = np.quantile(values[self.success], [0, 0.5, 1])
+            lines.append(f"  {name}  median {middle:.4g}, from {low:.4g} to {high:.4g}")
+        return "\n".join([*lines, *(f"warning: {warning}" for warning in self.warnings)])
+
+    def __repr__(self) -> str:
+        return str(self)
+
+
+def fit_many(task: Task, sets: Grouped | Stack, mesh: Any, progress: bool | str) -> Fits:
+    """All fits: in compiled batches where that is possible and pays, and the rest one by one. Ctrl-C keeps the done."""
+    fits, done = Fits(task, sets), 0
+    candidates = _candidates(task, sets) if len(sets) >= _MANY or mesh is not None else None
+    batch = None if candidates is None else _batch(task, sets, candidates[0], mesh)
+    size = max(1, _BLOCK_POINTS // int(sets.lengths.max()))
+    with interruptible() as interrupted, closing(Bar("fits", len(sets), progress)) as bar:
+        for first in range(0, len(sets), size):
+            left = np.arange(first, min(first + size, len(sets)))
+            if batch is not None and candidates is not None and not interrupted():
+                with np.errstate(all="ignore"):
+                    done, left = done + len(left), _in_batch(fits, batch, sets, left, candidates)
+                done -= len(left)
+            for i in left:
+                bar.update(done := done + 1, "")
+                if not interrupted():
+                    _alone(fits, task.member(int(i)), sets, int(i))
+            bar.update(done, "")
+    if np.all(fits.status == "bad input"):
+        fit_one(task.member(0), sets[0])  # raises the error that all have
+    return fits._shaped()  # pyright: ignore[reportPrivateUsage]
+
+
+def _alone(fits: Fits, task: Task, sets: Grouped | Stack, i: int) -> None:
+    try:
+        found = fit_one(task, sets[i])
+    except KeyboardInterrupt:
+        return
+    except Exception as error:  # whatever the model raises for one data set, the others go on
+        fits.status[i], fits.reasons[sets.labels[i]] = "bad input", str(error)
+        return
+    fits.values[i], fits.covariance[i], fits.status[i] = found.values, found.covariance, found.status.name
+    fits.chi2[i], fits.r2[i], fits.points[i], fits.omitted[i] = found.chi2, found.r2, found.points, found.omitted
+    fits.verdict[i] = found.certificate and found.certificate.verdict
+    if said := found.warnings or (() if found.success else (str(found.status),)):
+        fits.reasons[sets.labels[i]] = "; ".join(said)
+
+
+def _candidates(task: Task, sets: Grouped | Stack) -> np.ndarray | None:
+    """Starts from which each data set takes the best: the given one, or those that a search finds for a sample."""
+    if not np.isnan(task.start).any():
+        return task.member(0).start[None]
+    found = []
+    for i in np.unique(np.linspace(0, len(sets) - 1, _SAMPLED).astype(int)).tolist():
+        try:
+            found += [group[0] for group in searched(task, sets[i].residuals(task.model), task.member(i).start)[:1]]
+        except InputError:
+            continue
+    return np.array(found) if found else None
+
+
+def _batch(task: Task, sets: Grouped | Stack, start: np.ndarray, mesh: Any) -> Batch | None:
+    longest = sets[int(np.argmax(sets.lengths))]
+    if longest.y.ndim != 1:
+        return None
+    x, y, sigma = jax.tree.map(lambda a: np.ones(np.shape(a)), (longest.x, longest.y, longest.sigma))
+    x = jax.tree.map(lambda a, one: np.where(np.isfinite(a := np.ma.filled(a * 1.0, np.nan)), a, one), longest.x, x)
+    pads = np.ptp(sets.lengths) > 0 or isinstance(sets, Grouped) and _has_gaps(sets.whole.x)
+    return batch_for(task, dataclasses.replace(longest, x=x, y=y, sigma=sigma), start, mesh, pads=bool(pads))
+
+
+def _has_gaps(x: Any) -> bool:
+    return not all(np.isfinite(np.sum(np.ma.filled(a * 1.0, np.nan))) for a in jax.tree.leaves(x))
+
+
+def _in_batch(fits: Fits, batch: Batch, sets: Grouped | Stack, which: np.ndarray, candidates: np.ndarray) -> np.ndarray:
+    """Fit consecutive data sets together; returns those that are left."""
+    data, exists = sets.some(which)
+    task, options = batch.task, data.options
+    block, usable = _block(data, exists)
+    every, n = np.arange(len(which)), len(task.lower)
+    given = task.start.reshape(-1, n)[which if task.start.ndim > 1 else np.zeros(len(which), int)]
+    starts = [np.where(np.isnan(given), candidate, given) for candidate in candidates]
+    if len(starts) > 1:
+        values = np.nan_to_num([batch.normal(block, every, start).value for start in starts], nan=np.inf)
+        starts = [np.array(starts)[np.argmin(values, axis=0), every]]
+    ends = batch.solve(block, starts[0])
+    points = np.broadcast_to(block.y.shape[1] if block.weights is None else block.weights.sum(axis=1), len(which))
+    freedom = points - np.isfinite(np.einsum("kii->ki", ends.inverse)).sum(axis=1)
+    good = ends.is_minimum & usable & (freedom > 0)
+    if len(candidates) > 1 and good.any():  # one that fits much worse than the others may be at a side minimum
+        misfit = ends.chi2 / freedom
+        good &= misfit <= 5 * np.median(misfit[good])
+    variance = (
+        1.0 if options["absolute_sigma"] or options["loss"] == "poisson" else (ends.chi2 / freedom)[good, None, None]
+    )
+    done = which[good]
+    fits.values[done], fits.covariance[done], fits.chi2[done] = (
+        ends.values[good],
+        ends.inverse[good] * variance,
+        ends.chi2[good],
+    )
+    fits.points[done], fits.omitted[done] = points[good], (sets.lengths[which] - points)[good]
+    fits.status[done], fits.verdict[done] = "converged", Verdict.LOCAL_MINIMUM
+    if options["loss"] == "poisson":
+        plain = dataclasses.replace(batch, problem=batch.problem.replaced(loss="linear"))
+        ends = ends._replace(chi2=2 * plain.normal(block, every, ends.values).value)
+    fits.r2[done] = (1 - ends.chi2 / _trivial(block))[good]
+    return which[~good]
+
+
+def _block(data: DataSet, exists: np.ndarray | None) -> tuple[Block, np.ndarray]:
+    """Rows of data sets without missing values, and which have only those that may be left out."""
+    given = jax.tree.leaves((data.x, data.y, data.sigma))
+    x, y, sigma = jax.tree.map(
+        lambda a: np.ma.filled(a, np.nan) if a.dtype.kind == "f" else np.ma.filled(a * 1.0, np.nan),
+        (data.x, data.y, data.sigma),
+    )
+    usable, counts = np.ones(len(y), bool), exists
+    for array, original in zip(jax.tree.leaves((x, y, sigma)), given, strict=True):
+        if not np.isfinite(np.sum(array)):
+            is_known = np.broadcast_to(np.isfinite(array), y.shape)
+            counts = is_known if counts is None else counts & is_known
+            usable &= (data.options["nan_policy"] == "omit") | (is_known | np.ma.getmaskarray(original)).all(axis=1)
+    if counts is not None:
+        x, y, sigma = jax.tree.map(
+            lambda a: np.where(np.isfinite(a), a, np.nanmedian(a) or 1.0) if not np.isfinite(np.sum(a)) else a,
+            (x, y, sigma),
+        )
+    if sigma is not None:
+        usable &= np.all(np.broadcast_to(sigma > 0, y.shape), axis=1)
+    if data.options["loss"] == "poisson":
+        usable &= np.all(y >= 0, axis=1)
+    return Block(x, y, sigma, counts), usable
+
+
+def _trivial(block: Block) -> np.ndarray:
+    """The weighted sum of squares of each data set around its mean."""
+    if block.sigma is None and block.weights is None:
+        return np.var(block.y, axis=1) * block.y.shape[1]
+    weights = (1.0 if block.weights is None else block.weights) / (1.0 if block.sigma is None else block.sigma**2)
+    weights = np.broadcast_to(weights, block.y.shape)
+    mean = np.sum(weights * block.y, axis=1, keepdims=True) / weights.sum(axis=1, keepdims=True)
+    return np.sum(weights * (block.y - mean) ** 2, axis=1)

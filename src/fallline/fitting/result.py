@@ -1,0 +1,364 @@
+"""`Fit`, the result of `fit`: parameters by name, measures of the fit, bands, derived quantities and intervals."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import html
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+
+import jax
+import numpy as np
+
+from ..core.certificate import Certificate
+from ..core.errors import InputError, check_choice, check_fraction, check_positive
+from ..core.residuals import Residuals
+from ..core.result import Quality, Result
+from ..core.status import Status
+from ..parts.host.conversion import real_vector
+from ..solvers.covariance import Uncertainty, rounded
+from ..solvers.default_solver import DefaultSolver, Solved
+from ..solvers.profile import profile_end
+from .data_sets import DataSet, Reader
+from .model import Model, of_parameters
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+__all__ = ["Band", "Curve", "Estimate", "Fit", "Search"]
+
+
+class Estimate(NamedTuple):
+    """A quantity and its standard error."""
+
+    value: Any
+    error: Any
+
+    def __str__(self) -> str:
+        if np.ndim(self.value):
+            return f"{self.value} ± {self.error}"
+        return f"{rounded(self.value, self.error)} ± {rounded(self.error, self.error)}"
+
+
+class Band(NamedTuple):
+    """The values of the model, and the ends of an interval around each."""
+
+    value: np.ndarray
+    lower: np.ndarray
+    upper: np.ndarray
+
+
+class Search(NamedTuple):
+    """Of the starts that were `tried`, `reached` led to a fit as good as the result; `others` are other minima."""
+
+    tried: int = 1
+    reached: int = 1
+    others: Sequence[np.ndarray] = ()
+
+
+@dataclasses.dataclass(frozen=True)
+class Curve:
+    """One data set of a fit, and the `places` of its model's parameters among all."""
+
+    model: Model
+    data: DataSet
+    residuals: Residuals
+    places: np.ndarray
+    label: Any = None
+
+    def at(self, p: np.ndarray, x: Any) -> np.ndarray:
+        """The model for all parameters `p`. Integers are floats for it, unless it needs them as they are."""
+        with jax.enable_x64(True), np.errstate(all="ignore"):
+            try:
+                return np.asarray(self.model(p[self.places], jax.tree.map(lambda a: np.ma.filled(a * 1.0, np.nan), x)))
+            except (IndexError, TypeError):
+                return np.asarray(self.model(p[self.places], x))
+
+    def squares(self, p: np.ndarray | None) -> float:
+        """The weighted sum of the squared differences in y: from the model, or for None from the best constant."""
+        plain = self.residuals.replaced(loss="linear", sigma_x=None)
+
+        def misfit(predicted: Any) -> np.ndarray:
+            return np.ravel(plain.replaced(model=lambda *_: predicted).misfit(None, np))
+
+        if p is not None:
+            x = self.residuals.inputs if self.residuals.omitted or not any(plain.integers) else self.data.x
+            x = dict.fromkeys(self.data.x, x) if isinstance(self.data.x, dict) and not isinstance(x, dict) else x
+            return float(np.sum(np.abs(misfit(self.at(p, x))) ** 2))
+        size = np.max(np.abs(plain.targets)) or 1.0
+        zero = misfit(0.0)
+        one = (misfit(size) - zero) / size
+        return float(np.sum(np.abs(misfit(-np.vdot(one, zero) / np.vdot(one, one))) ** 2))
+
+
+class Fit(Result):
+    """The result of `fit`. `print` and a notebook show it.
+
+    **Parameters:** `x` (or `params`) and `errors` by name; `names`, `values` and `covariance` in their order. A
+    standard error is NaN for a parameter that is fixed or at a bound, and infinite where the data do not determine it.
+
+    **The fit:** `chi2`, the sum of the squared weighted residuals (for counts the deviance); `reduced_chi2`, `r2`, `aic`
+    and `bic`; `points` that count, `omitted` ones, and the degrees of `freedom`. `origins`: the date that counts as 0,
+    for each input of dates.
+
+    **How it ended:** `success`, `status`, `warnings`, `certificate`; `search` of starts; the whole `solution`.
+    """
+
+    def __init__(
+        self,
+        solver: DefaultSolver,
+        solved: Solved,
+        search: Search = Search(),
+        *,
+        curves: list[Curve],
+        reader: Reader,
+    ):
+        self._solver, self._reader, self.curves, self.search = solver, reader, curves, search
+        self.solution = solver.solution(solved)
+        self.names, self.values, self.value = solver.problem.names, solved.run.x, solved.run.value
+        self.status: Status = self.solution.status
+        self.certificate: Certificate | None = self.solution.certificate
+        self.uncertainty: Uncertainty | None = self.solution.uncertainty
+        self.warnings: tuple[str, ...] = self.solution.warnings
+        r, problem = solver.problem.objective.function.values(self.values), solver.problem
+        self.chi2, self.points, self.omitted = float(r @ r), len(r), sum(curve.residuals.omitted for curve in curves)
+        self.origins = reader.origins
+        equations = 0 if problem.constraints is None else solved.model.m if solved.model else 0
+        free = int(np.count_nonzero(problem.lower < problem.upper)) - equations
+        self.freedom = (self.uncertainty and self.uncertainty.freedom) or self.points - free
+        self._is_absolute = curves[0].residuals.absolute_sigma or curves[0].residuals.loss == "poisson"
+
+    # ---- parameters --------------------------------------------------------------------------------
+
+    @property
+    def x(self) -> dict[str, float]:
+        """The parameters by name."""
+        return dict(zip(self.names, self.values.tolist(), strict=True))
+
+    params = x
+
+    @property
+    def covariance(self) -> np.ndarray:
+        """That of the parameters; NaN where the fit has not converged, or no degree of freedom is left."""
+        return np.full((len(self.names),) * 2, np.nan) if self.uncertainty is None else self.uncertainty.covariance
+
+    @property
+    def errors(self) -> dict[str, float]:
+        """The standard errors by name."""
+        found = np.full(len(self.names), np.nan) if self.uncertainty is None else self.uncertainty.standard_errors
+        return dict(zip(self.names, found.tolist(), strict=True))
+
+    # ---- measures ----------------------------------------------------------------------------------
+
+    @property
+    def reduced_chi2(self) -> float:
+        """χ² for each degree of freedom."""
+        return self.chi2 / self.freedom if self.freedom > 0 else np.nan
+
+    def r2_at(self, values: np.ndarray) -> float:
+        """R² of other parameters."""
+        return 1 - sum(curve.squares(values) for curve in self.curves) / self._trivial if self._trivial else np.nan
+
+    @functools.cached_property
+    def _trivial(self) -> float:
+        return sum(curve.squares(None) for curve in self.curves)
+
+    @functools.cached_property
+    def r2(self) -> float:
+        """The part of the weighted sum of squares that the model saves against a constant for each data set."""
+        return self.r2_at(self.values)
+
+    @property
+    def aic(self) -> float:
+        """Akaike's criterion, up to a constant: χ² + 2k for absolute errors and counts, else n log(χ²/n) + 2k."""
+        return self._deviance + 2 * (self.points - self.freedom)
+
+    @property
+    def bic(self) -> float:
+        """The Bayesian criterion: as `aic`, with k log n for 2k."""
+        return self._deviance + float(np.log(self.points)) * (self.points - self.freedom)
+
+    @property
+    def _deviance(self) -> float:
+        twice = max(2 * self.value, 1e-300)
+        return twice if self._is_absolute else self.points * float(np.log(twice / self.points))
+
+    @property
+    def quality(self) -> Quality:
+        """R², beside that of a constant."""
+        return Quality("R²", self.r2, 0.0, "a constant", higher_is_better=True)
+
+    # ---- what follows from the parameters ----------------------------------------------------------
+
+    def _quantile(self, level: float) -> float:
+        """How many standard errors an interval of this level reaches to each side."""
+        from scipy import special
+
+        check_positive("level", level)
+        check_fraction("level", level)
+        side = (1 + level) / 2
+        return float(special.ndtri(side) if self._is_absolute else special.stdtrit(self.freedom, side))
+
+    def _known(self) -> Uncertainty:
+        if self.uncertainty is None:
+            why = "no degree of freedom" if self.success else f"the status '{self.status.name}'"
+            raise InputError("fit", f"one without standard errors, since it has {why}", "a converged fit with errors")
+        return self.uncertainty
+
+    def _estimate(self, function: Callable[[np.ndarray], Any], places: np.ndarray) -> Estimate:
+        """A function of all parameters, with its error to first order in those at `places`."""
+        sure, problem = self._known(), self._solver.problem
+        with jax.enable_x64(True), np.errstate(all="ignore"):
+            value = np.asarray(function(self.values))
+            errors = sure.standard_errors[places]
+            used, columns = places[errors > 0], []
+            for i, error in zip(used, errors[errors > 0], strict=True):
+                size = abs(self.values[i])
+                step = max(1e-4 * error, 1e-12 * size) if error < np.inf else 1e-6 * (size or 1)
+                ends = [problem.inside(self.values + np.eye(1, len(self.values), i)[0] * s) for s in (step, -step)]
+                columns.append(
+                    real_vector(np.asarray(function(ends[0])) - function(ends[1])) / (ends[0][i] - ends[1][i])
+                )
+            slopes = np.array(columns).reshape(len(used), real_vector(value).size)
+            variance = np.sum(slopes * (sure.determined[np.ix_(used, used)] @ slopes), axis=0)
+            if sure.flat is not None:  # along these directions the function must be constant
+                terms = sure.flat[:, used, None] * slopes
+                variance[(np.abs(terms.sum(axis=1)) > 1e-4 * np.abs(terms).sum(axis=1)).any(axis=0)] = np.inf
+        error = np.sqrt(np.maximum(variance, 0))
+        error = error[: value.size] + 1j * error[value.size :] if np.iscomplexobj(value) else error
+        return Estimate(value[()], error.reshape(value.shape)[()])
+
+    def derived(self, quantity: str | Callable[..., Any]) -> Estimate:
+        """A quantity that follows from the parameters, with its standard error.
+
+        **Arguments:** `quantity` — a formula such as `"log(2)/k"`, or a function that takes parameters by name.
+        """
+        return self._estimate(of_parameters("quantity", quantity, self.names), np.arange(len(self.names)))
+
+    def curve(self, group: Any = None) -> Curve:
+        """The data set with this label; None for the only one."""
+        found = [curve for curve in self.curves if len(self.curves) == 1 or curve.label == group]
+        if not found:
+            raise InputError("group", repr(group), f"one of {', '.join(repr(c.label) for c in self.curves[:16])}")
+        return found[0]
+
+    def predict(
+        self,
+        x: Any = None,
+        *,
+        band: Literal["confidence", "prediction"] | None = None,
+        level: float = 0.95,
+        sigma: Any = None,
+        group: Any = None,
+    ) -> Any:
+        """The values of the model; with a `band`, a `Band` of these with the ends of their intervals.
+
+        **Arguments:**
+        - `x`: inputs like those of the fit; by default these.
+        - `band`: "confidence" contains the true curve at each x with the probability `level`, "prediction" a new
+          measurement. Both are of first order in the errors of the parameters.
+        - `sigma`: of new measurements, as the fit's were given; by default those of the fit, or their median at new x.
+        - `group`: the label of the data set, in a global fit.
+        """
+        curve = self.curve(group)
+        inputs = curve.data.x if x is None else self._reader(x)
+        if band is None:
+            return curve.at(self.values, inputs)[()]
+        check_choice("band", band, ("confidence", "prediction"))
+        value, error = self._estimate(lambda p: curve.at(p, inputs), curve.places)
+        if band == "prediction":
+            noise = self._noise(curve, value, sigma, x is None)
+            error = np.hypot(error.real, noise) + (1j * np.hypot(error.imag, noise) if np.iscomplexobj(error) else 0)
+        return Band(value, value - self._quantile(level) * error, value + self._quantile(level) * error)
+
+    def _noise(self, curve: Curve, value: Any, sigma: Any, is_at_data: bool) -> Any:
+        """The standard deviation of a new measurement."""
+        if curve.residuals.loss == "poisson":
+            return np.sqrt(np.maximum(value, 0))
+        if sigma is None and (sigma := curve.data.sigma) is not None:
+            sigma = np.sqrt(np.diagonal(sigma)) if curve.residuals.whitener is not None else np.ma.filled(sigma, np.nan)
+            sigma = sigma if is_at_data else np.nanmedian(sigma)
+        return np.asarray(1.0 if sigma is None else sigma) * (1 if self._is_absolute else np.sqrt(self.reduced_chi2))
+
+    def interval(
+        self, name: str, level: float = 0.95, *, method: Literal["profile", "normal"] = "profile"
+    ) -> tuple[float, float]:
+        """A confidence interval of a parameter.
+
+        "profile" fits the other parameters again for each value of this one, as MINOS does, and holds also at a bound
+        and where the objective is no parabola. "normal" is the value ± a multiple of the standard error.
+        """
+        check_choice("name", name, self.names)
+        check_choice("method", method, ("profile", "normal"))
+        sure, problem, i, quantile = self._known(), self._solver.problem, self.names.index(name), self._quantile(level)
+        error, bounds = sure.standard_errors[i], (problem.lower[i], problem.upper[i])
+        if method == "normal":
+            return float(self.values[i] - quantile * error), float(self.values[i] + quantile * error)
+        if error <= 1e-13 * abs(self.values[i]) or bounds[0] == bounds[1]:
+            return float(self.values[i]), float(self.values[i])
+        assert sure.rise is not None
+        unit = 0.5 * (1 if self._is_absolute else self.reduced_chi2)
+        rise, step = quantile**2 * (sure.rise[i] if 0 < error < np.inf else unit), np.zeros(len(self.names))
+        with jax.enable_x64(True), np.errstate(all="ignore"):
+            if error < np.inf:
+                step = quantile * np.nan_to_num(sure.determined[i]) / error
+            else:  # as if the others were fixed
+                column = problem.objective.function.jacobian(self.values) @ np.eye(1, len(step), i)[0]
+                step[i] = np.nan_to_num(np.sqrt(2 * rise) / np.linalg.norm(column), posinf=0) or 1e-3 * (
+                    abs(self.values[i]) or 1
+                )
+            low, high = (
+                profile_end(self._solver.refit, self.values, self.value, i, sign * step, rise, bound)
+                for sign, bound in zip((-1, 1), bounds, strict=True)
+            )
+        return low, high
+
+    # ---- tables and pictures -----------------------------------------------------------------------
+
+    def to_frame(self) -> pd.DataFrame:
+        """A table with a row for each parameter: its value and its standard error."""
+        import pandas as pd
+
+        columns = {"value": self.values, "standard error": list(self.errors.values())}
+        return pd.DataFrame(columns, pd.Index(self.names, name="parameter"))
+
+    def plot(self, ax: Any = None) -> Any:
+        """Draw data, curve and 95% confidence band: into Matplotlib's axes `ax`, or into a new figure above the
+        residuals. Returns the figure.
+        """
+        from .plotting import plot_fit
+
+        return plot_fit(self, self._reader, ax)
+
+    def _lines(self) -> tuple[list[str], list[tuple[str, str]]]:
+        """What is said of the whole fit, and each parameter with its value in words."""
+        counted = f"{self.points} points" + f" ({self.omitted} omitted)" * bool(self.omitted)
+        lines = [f"{self.curves[0].model.text}: {counted}, {self.freedom} degrees of freedom"]
+        lines += [
+            f"{name} counts days since {np.datetime_as_string(day, 'auto')}" for name, day in self.origins.items()
+        ]
+        lines += [] if self.certificate is None else [f"{self.certificate.verdict}: {self.certificate.reason}"]
+        lines.append(f"χ² {self.chi2:.6g}, reduced χ² {self.reduced_chi2:.4g}, AIC {self.aic:.5g}, BIC {self.bic:.5g}")
+        words = [f"{value:.6g}" for value in self.values] if self.uncertainty is None else self.uncertainty.in_words()
+        return lines, list(zip(self.names, words, strict=True))
+
+    def __str__(self) -> str:
+        (lines, rows), width = self._lines(), max(map(len, self.names))
+        table = [f"  {name:{width}}  {words}" for name, words in rows[:40]] + ["  …"] * (len(rows) > 40)
+        return self.summary(*(_printable(line) for line in (*lines[:-1], *table, lines[-1])))
+
+    def __repr__(self) -> str:
+        return str(self)
+
+    def _repr_html_(self) -> str:
+        lines, rows = self._lines()
+        cells = "".join(
+            f"<tr><th>{html.escape(name)}</th><td>{html.escape(words)}</td></tr>" for name, words in rows[:200]
+        )
+        said = [f"<p>{html.escape(line)}</p>" for line in (*lines, *self.summary().splitlines())]
+        return f'<div class="tex2jax_ignore mathjax_ignore">{said[0]}<table>{cells}</table>{"".join(said[1:])}</div>'
+
+
+def _printable(text: str) -> str:
+    return "".join(c if c.isprintable() else repr(c)[1:-1] for c in text)

@@ -1,0 +1,96 @@
+"""A global fit: several data sets with some parameters in common, as one sparse problem."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection
+from typing import Any
+
+import numpy as np
+
+from ..core.errors import InputError
+from ..core.residuals import Residuals
+from ..parts.host.functions import Stacked
+from ..parts.host.objectives import Squares
+from ..parts.host.problem import Constraints, HostProblem
+from ..solvers.default_solver import DefaultSolver
+from ..solvers.host_loop import RunOptions
+from .many import Grouped, Stack
+from .result import Curve, Fit
+from .single import Task, hosted_fit, searched
+
+__all__ = ["fit_shared"]
+
+_SAMPLED = 7  # data sets that are searched alone for the starts of the shared parameters
+_MOST_SEARCHED = 50  # data sets that are each searched for nonlinear parameters of their own
+
+
+def fit_shared(task: Task, sets: Grouped | Stack, shared: Collection[str], progress: bool | str) -> Fit:
+    """The fit, whose parameters are the shared ones by their names and the others such as `a[label]`."""
+    model, count = task.model, len(sets)
+    is_shared = np.isin(model.names, list(shared)) | (task.lower == task.upper)
+    widths = np.where(is_shared, 1, count)
+    places = [np.cumsum(widths) - widths + i * ~is_shared for i in range(count)]
+    names = [
+        name + ("" if is_common else f"[{label}]")
+        for name, is_common in zip(model.names, is_shared, strict=True)
+        for label in sets.labels[: 1 if is_common else None]
+    ]
+    curves = []
+    for i, label in enumerate(sets.labels):
+        try:
+            curves.append(Curve(model, sets[i], sets[i].residuals(model).replaced(is_part=True), places[i], label))
+        except InputError as error:
+            raise InputError(f"data set {label!r}", f"unusable data ({error})", "data that can be fitted") from None
+    starts = _starts(task, [curve.residuals for curve in curves], is_shared)
+    parts = [hosted_fit(task, curve.residuals, start) for curve, start in zip(curves, starts, strict=True)]
+    x = np.empty(len(names))
+    for place, start in zip(places, starts, strict=True):
+        x[place] = start
+    problem = _joined(parts, starts, places, x, np.repeat(task.lower, widths), np.repeat(task.upper, widths))
+    points = len(problem.objective.function.values(x))
+    if points < (free := np.count_nonzero(problem.lower < problem.upper)):
+        raise InputError("y", f"{points} numbers", f"at least as many as all data sets have parameters, {free}")
+    solver = DefaultSolver(
+        dataclasses.replace(problem, given_names=tuple(names)), task.steps, RunOptions(progress=progress)
+    )
+    return Fit(solver, solver.solve(x), curves=curves, reader=task.reader)
+
+
+def _starts(task: Task, problems: list[Residuals], is_shared: np.ndarray) -> np.ndarray:
+    """A start for each data set, with the same shared parameters."""
+    starts = np.array([task.member(i).start for i in range(len(problems))])
+    starts[:, is_shared] = starts[0, is_shared]
+    if not np.isnan(starts).any():
+        return starts
+    sample = np.unique(np.linspace(0, len(problems) - 1, _SAMPLED).astype(int))
+    found = [groups[0][0] for i in sample if (groups := searched(task, problems[i], starts[i]))]
+    if not found:
+        got = f"{task.model.text!r}, which has no finite value for some points wherever it starts"
+        raise InputError("model", got, "one that is defined for all points, or starts p0 at which it is")
+    typical = np.quantile(found, 0.5, axis=0, method="lower")
+    starts = np.where(np.isnan(starts) & (is_shared | (len(problems) > _MOST_SEARCHED)), typical, starts)
+    held = {side: np.where(is_shared, starts[0], getattr(task, side)) for side in ("lower", "upper")}
+    for i, problem in enumerate(problems):
+        if np.isnan(starts[i]).any():
+            groups = searched(dataclasses.replace(task, **held), problem, starts[i])
+            starts[i] = groups[0][0] if groups else np.where(np.isnan(starts[i]), typical, starts[i])
+    return starts
+
+
+def _joined(
+    parts: list[HostProblem], starts: np.ndarray, places: list[np.ndarray], x: np.ndarray, lower: Any, upper: Any
+) -> HostProblem:
+    """One problem of all parameters, from those of the data sets."""
+    objectives: list[Any] = [part.objective for part in parts]
+    sizes = [len(objective.function.values(start)) for objective, start in zip(objectives, starts, strict=True)]
+    function = Stacked([objective.function for objective in objectives], sizes, places)
+    whole = Squares(
+        function, objectives[0].loss, float(np.linalg.norm([objective.magnitude for objective in objectives]))
+    )
+    constraints = None
+    if rows := [part.constraints for part in parts if part.constraints is not None]:
+        stacked = Stacked([row.function for row in rows], [len(row.least) for row in rows], places)
+        limits = (np.concatenate([getattr(row, name) for row in rows]) for name in ("least", "most", "kept"))
+        constraints = Constraints(stacked, *limits)
+    return HostProblem(whole, lower, upper, x, constraints, lower_bound=0.0, statistics=parts[0].statistics)

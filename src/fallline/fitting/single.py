@@ -1,0 +1,149 @@
+"""The fit of one data set: from the given start, or from the best of those that a search finds."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+import numpy as np
+
+from ..core.errors import InputError
+from ..core.residuals import Residuals
+from ..core.status import Ending
+from ..parts.host.problem import HostProblem
+from ..solvers.default_solver import LOWER, DefaultSolver, Solved
+from ..solvers.host_loop import RunOptions
+from ..solvers.preparation import Statement
+from .data_sets import DataSet, Reader
+from .model import Model, constraints_of
+from .result import Curve, Fit, Search
+from .starts import starts
+
+__all__ = ["Task", "fit_one", "hosted_fit", "searched"]
+
+_FINISHED = 4  # distinct ends of the search that the default solver finishes and certifies
+_SAME = 1e-4  # values of the search that differ by less than this part belong to the same curve
+_ROUGH_STEPS = 500  # for each of them but the best
+
+
+@dataclasses.dataclass(frozen=True)
+class Task:
+    """All of a fit but its data. `start` is NaN where none is given; a fixed parameter has equal bounds."""
+
+    model: Model
+    start: np.ndarray
+    lower: np.ndarray
+    upper: np.ndarray
+    constraints: Any
+    steps: int
+    reader: Reader
+
+    def member(self, i: int) -> Task:
+        """The task of one of several data sets."""
+        rows = self.start.reshape(-1, len(self.lower))
+        return dataclasses.replace(self, start=rows[i if len(rows) > 1 else 0])
+
+
+def hosted_fit(task: Task, residuals: Residuals, start: np.ndarray) -> HostProblem:
+    """The problem for the default solver."""
+    constraints = constraints_of(task.constraints, task.model.names)
+    found = Statement(residuals, start, constraints=constraints, lower=task.lower, upper=task.upper).on_host()
+    return dataclasses.replace(found, given_names=task.model.names)
+
+
+def searched(task: Task, residuals: Residuals, given: np.ndarray) -> list[np.ndarray]:
+    """The ends of the search in groups of the same curve, the best group first, and in each the plainest point."""
+    try:
+        points, values = starts(task.model, residuals, given, task.lower, task.upper)
+    except Exception:
+        hosted_fit(task, residuals, np.clip(np.nan_to_num(given, nan=1.0), task.lower, task.upper))  # names the cause
+        raise
+    exact = 1e-20 * float(np.sum(np.abs(residuals.targets / (1 if residuals.sigma is None else residuals.sigma)) ** 2))
+    groups = np.split(points, np.flatnonzero(values[1:] > values[:-1] * (1 + _SAME) + exact) + 1) if len(points) else []
+    return [_plainest_first(task, residuals, group) for group in groups[: 2 * _FINISHED]] + groups[2 * _FINISHED :]
+
+
+def _plainest_first(task: Task, residuals: Residuals, points: np.ndarray) -> np.ndarray:
+    """Points of one curve, ordered by how many negative and large numbers they have.
+
+    A sign that does not change the curve, such as that of the width of a peak, becomes positive.
+    """
+    largest = np.max(np.abs(points), axis=0)
+    sizes = np.sum(np.abs(points) / np.where(largest > 0, largest, 1), axis=1)
+    points = points[np.lexsort((sizes, np.count_nonzero(points < 0, axis=1)))]
+    if any(residuals.integers) and task.model.formula is None:
+        return points
+    with np.errstate(all="ignore"):
+        for i in np.flatnonzero((points[0] < 0) & (-points[0] <= task.upper)):
+            turned = np.where(np.arange(points.shape[1]) == i, -points[0], points[0])
+            if np.array_equal(*(residuals.predicted(p, residuals.inputs) for p in (turned, points[0]))):
+                points[0] = turned
+    return points
+
+
+def fit_one(task: Task, data: DataSet, progress: bool | str = False) -> Fit:
+    """The fit, under `jax.enable_x64`."""
+    residuals, start = data.residuals(task.model), np.where(task.lower < task.upper, task.start, task.lower)
+    options, curves = RunOptions(progress=progress), [Curve(task.model, data, residuals, np.arange(len(start)))]
+    first = None
+    if not np.isnan(start).any():
+        solver = DefaultSolver(hosted_fit(task, residuals, start), task.steps, options)
+        solved = solver.solve(start)
+        first = Fit(solver, solved, curves=curves, reader=task.reader)
+        if (
+            (first.success and not first.warnings)
+            or solved.ending is Ending.INTERRUPTED
+            or solved.run.steps == task.steps < _ROUGH_STEPS
+        ):
+            return first
+    groups = searched(task, residuals, start if first is None else np.full(len(start), np.nan))
+    if not groups and first is None:
+        got = f"{task.model.text!r}, which has no finite value for some points wherever it starts"
+        raise InputError("model", got, "one that is defined for all points, or starts p0 at which it is")
+    if not groups:
+        assert first is not None
+        return first
+    solver = DefaultSolver(hosted_fit(task, residuals, groups[0][0]), task.steps, options)
+    found = Fit(solver, *_best(solver, groups), curves=curves, reader=task.reader)
+    if first is None:
+        return found
+    value, before = found.value, first.value
+    is_better = not value >= before * (1 - LOWER) or (
+        found.success and not first.success and value <= before * (1 + LOWER)
+    )
+    return found if is_better and found.status.ending is not Ending.INFEASIBLE else first
+
+
+def _best(solver: DefaultSolver, groups: list[np.ndarray]) -> tuple[Solved, Search]:
+    """The lowest end of the default solver from the best groups, with the other minima among these."""
+    quick = dataclasses.replace(solver, steps=min(solver.steps, _ROUGH_STEPS))
+    ends: list[Solved] = []
+    for group in groups[:_FINISHED]:
+        run = quick.run(group[0], quick.steps)
+        if run.status.ending is Ending.INTERRUPTED:
+            raise KeyboardInterrupt
+        ends.append(Solved(run))
+    order = sorted(
+        range(len(ends)),
+        key=lambda i: (
+            ends[i].run.measures.get("infeasibility", 0) > 1e-6,
+            np.nan_to_num(ends[i].run.value, nan=np.inf),
+        ),
+    )
+    lowest = ends[order[0]].run.value
+    same = [i for i in sorted(order) if abs(ends[i].run.value - lowest) <= LOWER * lowest] or order[:1]
+    best = solver.finish(ends[same[0]].run)
+    for i in same[1:]:
+        if best.ending is not Ending.CONVERGED and (other := solver.finish(ends[i].run)).ending is Ending.CONVERGED:
+            best = other
+    others: list[Solved] = []
+    for end in (ends[i] for i in order if i not in same and ends[i].ending is Ending.CONVERGED):
+        certificate = solver.certify(end.run, is_thorough=False).certificate
+        if (
+            certificate
+            and certificate.is_minimum
+            and not (others and end.run.value <= others[-1].run.value * (1 + LOWER))
+        ):
+            others.append(end)
+    search = Search(sum(map(len, groups)), sum(len(groups[i]) for i in same), [end.run.x for end in others])
+    return best, search
