@@ -118,9 +118,10 @@ def _on_the_circle(start, unit=1.0, solver=None, **options):
     return fl.minimize(objective, start, solver, args=(np.float64(unit),), constraints=circle, **options)
 
 
-def test_equations_alone_take_the_steps_of_the_augmented_lagrangian_in_any_units(x64):
+def test_compiled_equations_take_the_steps_of_the_augmented_lagrangian_and_units_do_not_matter(x64, tmp_path):
     published = _on_the_circle([2.0, 0.5], solver=exact_augmented_lagrangian()).history["value"]
-    np.testing.assert_allclose(_on_the_circle([2.0, 0.5]).history["value"][: len(published)], published, rtol=1e-12)
+    compiled = _on_the_circle([2.0, 0.5], checkpoint=tmp_path).history["value"]
+    np.testing.assert_allclose(compiled[: len(published)], published, rtol=1e-12)
     for unit in (1e-6, 1, 1e6):
         found = _on_the_circle([2.0, 0.5], unit)
         assert found.certificate.is_minimum
@@ -141,11 +142,11 @@ def test_few_steps_are_not_spent_on_beginning_again(x64):
 
 def test_both_methods_share_a_budget_and_a_checkpoint(x64, tmp_path):
     budget = fl.call_budget(90)
-    whole = _on_the_circle([0.0, 3], stop=budget)
+    whole = _on_the_circle([0.0, 3], stop=budget, checkpoint=tmp_path / "whole")
     assert whole.status.ending is fl.Ending.BUDGET
     assert whole.calls.cost(fl.constrained.Constrained(sum, sum).prices) < 90 + 9  # the price of a step
     for steps in (3, 100):
-        resumed = _on_the_circle([0.0, 3], stop=budget, steps=steps, checkpoint=tmp_path)
+        resumed = _on_the_circle([0.0, 3], stop=budget, steps=steps, checkpoint=tmp_path / "resumed")
     np.testing.assert_array_equal(resumed.x, whole.x)
 
 

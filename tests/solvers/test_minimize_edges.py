@@ -147,7 +147,7 @@ def test_what_the_data_do_not_determine_is_said():
 
 def test_what_cannot_be_computed_is_refused():
     with jax.enable_x64(False), pytest.raises(fl.InputError, match="targets: got numbers up to 2.1e-20, whose squares"):
-        fl.Residuals(line, np.arange(3.0), np.array([1.0, 2.0, 2.1]) * 1e-20)
+        fl.minimize(fl.Residuals(line, np.arange(3.0), np.array([1.0, 2.0, 2.1]) * 1e-20), np.ones(2, np.float32))
 
 
 @pytest.mark.parametrize("unit", [1e-6, 1e6])

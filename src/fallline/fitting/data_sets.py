@@ -150,9 +150,9 @@ def read(
     sigma, sigma_x = (_wide(name, _column(name, a, data)) for name, a in zip(("sigma", "sigma_x"), errors, strict=True))
     whole = DataSet(reader(x), _wide("y", _column("y", y, data)), sigma, sigma_x)
     shapes = [np.shape(a) for a in jax.tree.leaves(whole.x) if np.ndim(a)]
-    if whole.y.ndim == 1 and shapes and (reader.by_name or len(shapes[0]) == 1) and shapes[0] != whole.y.shape:
-        if reader.by_name or not _gives(found, whole):
-            raise InputError("y", f"{len(whole.y)} numbers", f"as many as {reader.labels[0]} has, {shapes[0][0]}")
+    differs = whole.y.ndim == 1 and shapes and (reader.by_name or len(shapes[0]) == 1) and shapes[0] != whole.y.shape
+    if differs and (reader.by_name or not _gives(found, whole)):
+        raise InputError("y", f"{len(whole.y)} numbers", f"as many as {reader.labels[0]} has, {shapes[0][0]}")
     return found, whole, reader
 
 

@@ -1,4 +1,7 @@
-"""`fit`: a model and data in, parameters with their errors out. A thin layer over `Residuals` and the default solver."""
+"""`fit`: a model and data in, parameters with their errors out.
+
+It is a thin layer over `Residuals` and the default solver.
+"""
 
 from __future__ import annotations
 
@@ -52,9 +55,9 @@ def fit(
 
     **Arguments:**
     - `model`: a function `model(x, a, k)` written in NumPy or JAX, or a formula such as `"signal = a*exp(-k*time)"`.
-    - `x`, `y`: the inputs and the measured values: arrays, lists, pandas objects, or names of columns of `data`. Several
-      inputs are a tuple. Dates count as days since the earliest. If `y` has more axes than the model returns, each of
-      its rows is fitted on its own.
+    - `x`, `y`: the inputs and the measured values: arrays, lists, pandas objects, or names of columns of `data`.
+      Several inputs are a tuple. Dates count as days since the earliest. If `y` has more axes than the model returns,
+      each of its rows is fitted on its own.
     - `p0`: starts by name, or in the order of the parameters. Missing ones are searched for, and so are all if the fit
       from the given ones fails. For many fits a start may be an array with one number for each.
     - `data`: a data frame, or a dictionary of columns.

@@ -120,7 +120,7 @@ class _Limits:
 
 
 def constraints_of(given: Any, names: Sequence[str]) -> list[Any]:
-    """Constraints for `minimize`, from texts such as "a + c = 1" and "k <= 2*a", and from functions that should be 0."""
+    """Constraints for `minimize`, from texts such as "k <= 2*a" and from functions that should be 0."""
     found = []
     for item in given if isinstance(given, list | tuple) else [] if given is None else [given]:
         if isinstance(item, str):

@@ -62,5 +62,5 @@ def _wrapped(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def through_jax(function: Callable[..., Any]) -> Callable[..., Any]:
-    """The function for JAX's tracers. It fails where it calls what JAX does not have, and may differ in corner cases."""
+    """The function for JAX's tracers. It fails where it calls what JAX does not have."""
     return lambda *args: _inner(function(*_outer(args)))

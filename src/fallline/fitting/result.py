@@ -57,6 +57,9 @@ class Search(NamedTuple):
     others: Sequence[np.ndarray] = ()
 
 
+_ONE_START = Search()
+
+
 @dataclasses.dataclass(frozen=True)
 class Curve:
     """One data set of a fit, and the `places` of its model's parameters among all."""
@@ -98,9 +101,9 @@ class Fit(Result):
     **Parameters:** `x` (or `params`) and `errors` by name; `names`, `values` and `covariance` in their order. A
     standard error is NaN for a parameter that is fixed or at a bound, and infinite where the data do not determine it.
 
-    **The fit:** `chi2`, the sum of the squared weighted residuals (for counts the deviance); `reduced_chi2`, `r2`, `aic`
-    and `bic`; `points` that count, `omitted` ones, and the degrees of `freedom`. `origins`: the date that counts as 0,
-    for each input of dates.
+    **The fit:** `chi2`, the sum of the squared weighted residuals (for counts the deviance); `reduced_chi2`, `r2`,
+    `aic` and `bic`; `points` that count, `omitted` ones, and the degrees of `freedom`. `origins`: the date that counts
+    as 0, for each input of dates.
 
     **How it ended:** `success`, `status`, `warnings`, `certificate`; `search` of starts; the whole `solution`.
     """
@@ -109,7 +112,7 @@ class Fit(Result):
         self,
         solver: DefaultSolver,
         solved: Solved,
-        search: Search = Search(),
+        search: Search = _ONE_START,
         *,
         curves: list[Curve],
         reader: Reader,

@@ -60,12 +60,12 @@ def least_squares(
 ) -> OptimizeResult:
     """`scipy.optimize.least_squares`, ending at a certified minimum.
 
-    **Arguments:** those of SciPy's function. `method`, the tolerances, `x_scale`, `diff_step`, `tr_solver`, `tr_options`
-    and `workers` change nothing: scales and steps are measured, and the run goes on to full precision. A start outside
-    the bounds is moved to them.
+    **Arguments:** those of SciPy's function. `method`, the tolerances, `x_scale`, `diff_step`, `tr_solver`,
+    `tr_options` and `workers` change nothing: scales and steps are measured, and the run goes on to full precision. A
+    start outside the bounds is moved to them.
 
-    **Returns:** an `OptimizeResult` with a `certificate`. `status` is 1 at a minimum, 0 after `max_nfev` steps, −1 where
-    the end is no minimum, and −2 where the callback has ended the run. `nfev` does not count differences.
+    **Returns:** an `OptimizeResult` with a `certificate`. `status` is 1 at a minimum, 0 after `max_nfev` steps, −1
+    where the end is no minimum, and −2 where the callback has ended the run. `nfev` does not count differences.
 
     **Raises:** `InputError`, a `ValueError`, for arguments that cannot be used.
     """

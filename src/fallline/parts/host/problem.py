@@ -53,7 +53,8 @@ class HostProblem:
 
     **Fields:** `lower`, `upper`: bounds, infinite where there are none; `like`: a point as a pytree of arrays, which
     `rebuild` gives the user's form; `lower_bound`: of the objective; `statistics`: None where the objective says
-    nothing about errors; `traced()`: the same problem for JAX, or None; `aux(x)`: what the user's function returns beside it.
+    nothing about errors; `traced()`: the same problem for JAX, or None; `aux(x)`: what the user's function returns
+    beside it.
     """
 
     objective: Scalar

@@ -1,0 +1,165 @@
+"""What SciPy's functions take, ours take too. The right values come from SciPy."""
+
+import math
+
+import jax.numpy as jnp
+import numpy as np
+import pytest
+import scipy.optimize as so
+from scipy import sparse
+
+import fallline as fl
+import fallline.compat.scipy as fs
+
+X = np.linspace(0, 5, 30)
+Y = 3 * np.exp(-0.8 * X) + 0.5 + 0.03 * np.random.default_rng(0).normal(size=30)
+EXACT = {"ftol": 1e-15, "xtol": 1e-15, "gtol": 1e-15}
+
+
+def decay(x, a, k, c):
+    return a * np.exp(-k * x) + c
+
+
+def bowl(x):
+    return ((x - 1) ** 2).sum()
+
+
+def test_a_function_need_not_be_defined_beyond_its_bounds():
+    def loss(x):
+        return x[0] - 0.1 * math.log(x[0]) + (x[1] - 1) ** 2
+
+    found = so.minimize(loss, [0.5, 0.5], bounds=so.Bounds(1e-8, 2, keep_feasible=True), method=fs.method)
+    np.testing.assert_allclose(found.x, [0.1, 1], atol=1e-5)
+
+
+def test_a_minimum_on_the_edge_of_the_domain_is_reached():
+    def loss(x):
+        return x[0] ** 1.5 + x[0] + (x[1] - 1) ** 2
+
+    with np.errstate(invalid="ignore"):
+        found = so.minimize(loss, [0.5, 0.5], bounds=[(0, 2)] * 2, method=fs.method)
+    np.testing.assert_allclose(found.x, [0, 1], atol=1e-4)
+
+
+FORMS = {
+    "start_outside_the_bounds": {"x0": [5.0, 5.0], "bounds": [(0, 2)] * 2},
+    "one_pair_for_all_coordinates": {"bounds": [(0, 2)]},
+    "constraints_none": {"constraints": None},
+    "a_constraint": {"constraints": {"type": "eq", "fun": lambda x: np.array([x[0] - x[1]])}},
+    "gtol": {"options": {"gtol": 1e-8}},
+    "maxiter_none": {"options": {"maxiter": None}},
+    "scalar_gradient": {"x0": 0.0, "jac": lambda x: 2 * (x[0] - 1)},
+}
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_what_its_default_method_takes(form):
+    given = {"x0": [0.5, 0.5], **FORMS[form]}
+    for method in (None, fs.method):
+        np.testing.assert_allclose(so.minimize(bowl, method=method, **given).x, 1, atol=1e-4)
+
+
+def test_basinhopping_with_bounds():
+    local = {"method": fs.method, "bounds": [(0, 1.1)] * 2}
+    np.testing.assert_allclose(so.basinhopping(bowl, [0.5, 0.5], 3, minimizer_kwargs=local, rng=0).x, 1, atol=1e-5)
+
+
+def test_the_callback_sees_the_way_out_of_a_saddle():
+    seen = []
+    found = so.minimize(lambda x: x[0] ** 2 + (x[1] ** 2 - 1) ** 2, [1.0, 0.0], method=fs.method, callback=seen.append)
+    np.testing.assert_allclose(seen[-1], found.x, atol=1e-4)
+
+
+def test_certify_takes_jac_as_it_was_passed():
+    assert fs.certify(so.minimize(bowl, [0.5, 0.5], jac="2-point"), bowl, "2-point").is_minimum
+
+
+def test_keep_feasible_is_kept():
+    disc = so.NonlinearConstraint(lambda x: x @ x, -np.inf, 1, keep_feasible=True)
+    ends = [fl.minimize(lambda x: -x.sum(), [0.9, -0.4], constraints=disc, steps=n) for n in (1, 2, 3, 4, 5, 6, 99)]
+    assert max(float(end.x64 @ end.x64) for end in ends) <= 1
+    assert ends[-1].certificate.is_minimum
+    np.testing.assert_allclose(ends[-1].x64, 0.5**0.5, atol=1e-6)
+
+
+def test_an_empty_tuple_means_no_constraints():
+    assert fl.minimize(bowl, jnp.zeros(2), constraints=()).status.converged
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"p0": [2, 1, 0], "sigma": np.linspace(0.02, 0.05, 30), "absolute_sigma": True},
+        {"sigma": 1e-3 * 0.6 ** np.abs(np.arange(30)[:, None] - np.arange(30))},
+        {"bounds": ([0, 0, 0.6], np.inf), "jac": "3-point"},
+        {"jac": lambda x, a, k, c: np.column_stack([np.exp(-k * x), -a * x * np.exp(-k * x), 0 * x + 1])},
+        {"method": "trf", "loss": "soft_l1", "f_scale": 0.03},
+        {"nan_policy": "omit"},
+    ],
+    ids=lambda options: "+".join(options),
+)
+def test_curve_fit_gives_what_scipys_does(options):
+    y = np.where(X == 0, np.nan, Y) if "nan_policy" in options else Y
+    ours, theirs = fs.curve_fit(decay, X, y, **options), so.curve_fit(decay, X, y, **options, **EXACT)
+    np.testing.assert_allclose(ours[0], theirs[0], rtol=1e-6)
+    np.testing.assert_allclose(ours[1], theirs[1], rtol=1e-4)
+
+
+def test_curve_fit_warns_of_what_is_no_minimum_or_not_determined():
+    with pytest.warns(so.OptimizeWarning, match="not those of a minimum"):
+        fs.curve_fit(lambda x, a: 0 * x + 2 + abs(a - 1) ** 0.5, X, 0 * X, 1.5, absolute_sigma=True)
+    with pytest.warns(so.OptimizeWarning, match="Covariance"):
+        values, covariance = fs.curve_fit(lambda x, a, b, c: (a + b) * x + c, X, Y)
+    np.testing.assert_allclose([values[0] + values[1], values[2]], np.polyfit(X, Y, 1), rtol=1e-8)
+    assert np.isinf(np.diag(covariance)).tolist() == [True, True, False]
+    with pytest.raises(RuntimeError, match="Optimal parameters not found"):
+        fs.curve_fit(decay, X, Y, maxfev=2)
+
+
+def test_least_squares_has_scipys_fields():
+    given = lambda p, y, scale: scale * (decay(X, *p) - y), [1, 1, 1]
+    options = {"bounds": (0, [2.5, 9, 9]), "args": (Y,), "kwargs": {"scale": 2}}
+    ours, theirs = fs.least_squares(*given, **options), so.least_squares(*given, **options, **EXACT)
+    assert ours.success and ours.certificate.is_minimum and set(theirs) <= set(ours)
+    for name in ("x", "cost", "fun", "jac", "grad", "active_mask"):
+        np.testing.assert_allclose(ours[name], theirs[name], rtol=1e-5, atol=1e-6, err_msg=name)
+
+
+@pytest.mark.slow
+def test_least_squares_uses_a_pattern():
+    def broyden(x):
+        return (3 - x) * x + 1 - np.r_[0, x[:-1]] - 2 * np.r_[x[1:], 0]
+
+    pattern = sparse.diags_array([1.0] * 3, offsets=(-1, 0, 1), shape=(3000, 3000))
+    found = fs.least_squares(broyden, -np.ones(3000), jac_sparsity=pattern)
+    assert found.success and found.cost < 1e-20 and sparse.issparse(found.jac)
+
+
+@pytest.mark.parametrize("name", ["SLSQP", "trust-constr"])
+def test_minimize_under_constraints_has_the_fields_and_the_callback_of_the_method(name):
+    """Problem 71 of Hock and Schittkowski."""
+    seen = []
+    found = fs.minimize(
+        lambda x: x[0] * x[3] * x[:3].sum() + x[2],
+        [1, 5, 5, 1],
+        method=name,
+        bounds=so.Bounds(1, 5),
+        constraints=[
+            {"type": "eq", "fun": lambda x, r: x @ x - r, "args": (40,)},
+            so.NonlinearConstraint(np.prod, 25, np.inf),
+        ],
+        callback=(lambda x: seen.append(x)) if name == "SLSQP" else lambda x, state: seen.append(state.x),
+    )
+    assert found.success and found.status == (name == "trust-constr") and found.certificate.is_minimum
+    np.testing.assert_allclose([found.x, seen[-1]], [[1, 4.74299964, 3.82114998, 1.37940829]] * 2, atol=1e-7)
+    np.testing.assert_allclose(found.multipliers, [-0.16146857, 0.55229366], rtol=1e-6)
+
+
+def test_minimize_has_the_inverse_hessian_and_passes_errors_on():
+    found = fs.minimize(so.rosen, np.zeros(3))
+    np.testing.assert_allclose(found.hess_inv, np.linalg.inv(so.rosen_hess(np.ones(3))), rtol=1e-3)
+    with pytest.raises(KeyError):
+        fs.minimize(lambda x: {}["tank"], [0.0])
+    with pytest.warns(so.OptimizeWarning, match="Unknown solver options: max_iter"):
+        fs.minimize(bowl, [0.0], options={"max_iter": 3})
