@@ -145,9 +145,11 @@ def test_growth_over_calendar_years_in_any_unit(unit):
     y = 5 * np.exp(0.05 * t) + 10 + 0.2 * NOISE
     values, errors = by_scipy(decay, t, y, [5, -0.05, 10])
     for model, p0 in (("a*exp(-k*x) + c", None), (decay, None), (decay, [1, -0.01, 0])):
-        fit = fl.fit(model, 1985 + t, unit * y, p0, steps=500)
+        fit = fl.fit(model, 1985 + t, unit * y, p0)
         assert fit.success
         np.testing.assert_allclose([fit.x["k"], fit.errors["k"]], [values[1], errors[1]], rtol=1e-3)
+    low, high = np.log(fit.uncertainty.intervals["a"])  # log a has the error of 2,020 k, with the weight of late years
+    np.testing.assert_allclose((high - low) / 2, 2020 * errors[1], rtol=0.02)
 
 
 def test_another_length_compiles_nothing_unless_the_model_uses_it():

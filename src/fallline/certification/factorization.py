@@ -127,7 +127,10 @@ class _Judge:
         if (errors := self.problem.objective.gradient_error(at.x)).any():
             blur = at.lowered(errors * np.sign(np.sin(1.0 + np.arange(len(errors)) ** 2)))
             allowed += min(4 * abs(blur @ factor.solve(np.concatenate([blur, np.zeros(at.m)]))[: at.k]), 100 * allowed)
-        is_at_zero = np.max(np.abs(change)) <= 1e-9 and abs(at.value) <= 1e-16  # where nothing is relative to the value
+        # Where the value is near 0, nothing is relative to it: the step must be short, as far as differences can tell.
+        is_at_zero = np.max(np.abs(change)) <= 1e-9 and abs(at.value) <= 1e-16
+        if errors.any() and gain >= 0.1 * abs(at.value):
+            is_at_zero |= np.all(np.abs(change) <= min(at.error, self.tolerance**0.5) * np.minimum(np.abs(at.x), 1))
         return change, multipliers, gain, not (gain <= allowed or is_at_zero)
 
     def _unfinished(self, gain: float) -> tuple[Verdict, str]:

@@ -23,7 +23,7 @@ __all__ = ["Task", "fit_one", "hosted_fit", "searched"]
 
 _FINISHED = 4  # distinct ends of the search that the default solver finishes and certifies
 _SAME = 1e-4  # values of the search that differ by less than this part belong to the same curve
-_ROUGH_STEPS = 500  # for each of them but the best
+_ROUGH_STEPS = 100  # after which a run goes on only if it is the best
 
 
 @dataclasses.dataclass(frozen=True)
@@ -85,33 +85,33 @@ def fit_one(task: Task, data: DataSet, progress: bool | str = False) -> Fit:
     """The fit, under `jax.enable_x64`."""
     residuals, start = data.residuals(task.model), np.where(task.lower < task.upper, task.start, task.lower)
     options, curves = RunOptions(progress=progress), [Curve(task.model, data, residuals, np.arange(len(start)))]
-    first = None
     if not np.isnan(start).any():
         solver = DefaultSolver(hosted_fit(task, residuals, start), task.steps, options)
-        solved = solver.solve(start)
-        first = Fit(solver, solved, curves=curves, reader=task.reader)
-        if (
-            (first.success and not first.warnings)
-            or solved.ending is Ending.INTERRUPTED
-            or solved.run.steps == task.steps < _ROUGH_STEPS
-        ):
-            return first
-    groups = searched(task, residuals, start if first is None else np.full(len(start), np.nan))
-    if not groups and first is None:
+        run = solver.run(start, min(task.steps, _ROUGH_STEPS))
+        is_cut_short = run.status.ending is Ending.STEP_LIMIT and run.steps < task.steps
+        given = None if is_cut_short else Fit(solver, solver.finish(run), curves=curves, reader=task.reader)
+        if given and ((given.success and not given.warnings) or run.status.ending in (Ending.INTERRUPTED, Ending.STEP_LIMIT)):
+            return given
+        found = _from_search(task, residuals, np.full(len(start), np.nan), options, curves)
+        if found and found.status.ending is not Ending.INFEASIBLE:
+            before = np.nan_to_num(given.value if given else run.value, nan=np.inf)
+            is_as_low = found.success and not (given and given.success) and found.value <= before * (1 + LOWER)
+            if is_as_low or found.value < before * (1 - LOWER):
+                return found
+        return given or Fit(solver, solver.finish(run), curves=curves, reader=task.reader)
+    if (found := _from_search(task, residuals, start, options, curves)) is None:
         got = f"{task.model.text!r}, which has no finite value for some points wherever it starts"
         raise InputError("model", got, "one that is defined for all points, or starts p0 at which it is")
-    if not groups:
-        assert first is not None
-        return first
+    return found
+
+
+def _from_search(
+    task: Task, residuals: Residuals, given: np.ndarray, options: RunOptions, curves: list[Curve]
+) -> Fit | None:
+    if not (groups := searched(task, residuals, given)):
+        return None
     solver = DefaultSolver(hosted_fit(task, residuals, groups[0][0]), task.steps, options)
-    found = Fit(solver, *_best(solver, groups), curves=curves, reader=task.reader)
-    if first is None:
-        return found
-    value, before = found.value, first.value
-    is_better = not value >= before * (1 - LOWER) or (
-        found.success and not first.success and value <= before * (1 + LOWER)
-    )
-    return found if is_better and found.status.ending is not Ending.INFEASIBLE else first
+    return Fit(solver, *_best(solver, groups), curves=curves, reader=task.reader)
 
 
 def _best(solver: DefaultSolver, groups: list[np.ndarray]) -> tuple[Solved, Search]:

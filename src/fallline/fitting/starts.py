@@ -48,7 +48,8 @@ class _Search:
         arrays = [*(columns.values() if columns else jax.tree.leaves(problem.inputs)), problem.targets]
         self.measured = [np.unique(np.real(np.ravel(a)[:: max(1, np.size(a) // 10_000)])) for a in arrays]
         self.units = model.formula.units(list(columns)) if model.formula and columns else {}
-        self.names, trials = model.names, self._drawn(np.arange(len(given)), 64)
+        self.names = model.names
+        trials = self._drawn(np.arange(len(given)), 64)
         self.curves, is_quick = _curves(problem, np.where(np.isnan(self.given), trials, self.given), self.random)
         self.effort = 1.0 if is_quick else 0.25
         free = np.flatnonzero(lower < upper).tolist()

@@ -165,7 +165,7 @@ def batch_for(task: Task, first: DataSet, start: np.ndarray, mesh: Any, *, pads:
             continue
         program: Any = traced.model
         with np.errstate(all="ignore"):
-            found = jax.jit(traced.predicted)(start, traced.inputs) if function is not task.model.function else None
+            found = traced.predicted(start, traced.inputs) if function is not task.model.function else None
             if found is not None and not np.allclose(
                 found, task.model(start, declared.inputs), 1e-9, 0, equal_nan=True
             ):

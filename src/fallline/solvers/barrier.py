@@ -43,6 +43,7 @@ _BALANCE = 1e10  # by how much a force may differ from μ/gap
 _PATIENCE = 10  # steps near the end after which no more digits are expected
 _RESTARTS = 3  # with new scales, or from beside a point where the violation does not fall
 _STALE = 1e4  # by how much the scales may be off at the end
+_WAITING = 40  # steps in which the violation has not fallen, after which it is lowered alone
 _MOST_RESTORING = 200  # steps
 _FARTHEST = 1e30
 
@@ -95,6 +96,7 @@ class _Barrier:
         if (self.watch.step < 0 or not self.here.is_finite) and self._report():
             return False
         self._estimate_multipliers()
+        lowest, waiting, restored_norms = np.inf, 0, list[float]()
         while np.max(np.abs(self.here.place)) < _FARTHEST:
             while self.barrier > 1.5 * self._least() and (is_settled or self._error() <= 10 * self.barrier):
                 self.earlier.append((self.barrier, self._stiffness()))
@@ -115,11 +117,16 @@ class _Barrier:
             patience = patience - 1 if is_near else _PATIENCE
             is_solved = gain <= 1e-13 * size + noise + 0.1 * self.barrier and gap <= max(1e-11, self.barrier)
             is_settled = is_solved or not patience or (is_tiny and gap <= 1e-7)
-            if not self._search(solve, step, slope, noise):
+            lowest, waiting = (here.norm, 0) if here.norm < 0.9 * lowest or gap <= 1e-6 else (lowest, waiting + 1)
+            if waiting > _WAITING or not self._search(solve, step, slope, noise):
                 if gap <= max(1e-9, 100 * of.problem.rounding) or is_near:
                     is_settled = True
                 elif (restored := self._restore()) is not True:
                     return restored is False
+                else:
+                    lowest, restored_norms = np.inf, [*restored_norms[-3:], self.here.norm]
+                    if len(restored_norms) > 3 and min(restored_norms) > 0.99 * max(restored_norms):
+                        return True  # the run returns to the same violation
             if self._report():
                 break
         return False

@@ -110,10 +110,12 @@ class _Inverse(NamedTuple):
 def uncertainty(at: ActiveSet, refit: Refit) -> tuple[Uncertainty | None, tuple[str, ...]]:
     """The uncertainty at a minimum, None where nothing is known of it, and warnings."""
     problem, objective, statistics, n = at.problem, at.problem.objective, at.problem.statistics, len(at.x)
-    if statistics is None or not at.k or not at.is_finite:
+    if statistics is None or not at.is_finite:
         return None, ()
     if n > _MOST_PARAMETERS:
         return None, (f"no standard errors: they are computed for at most {_MOST_PARAMETERS} parameters",)
+    if not at.k:
+        return Uncertainty(problem.names, at.x, np.full((n, n), np.nan), {}, rise=np.full(n, np.nan)), ()
     is_fit = isinstance(objective, Squares) and not statistics.is_likelihood
     inverse = inverse_curvature(at, is_linear=is_fit and getattr(objective, "loss", None) is None)
     if inverse is None:
@@ -121,7 +123,7 @@ def uncertainty(at: ActiveSet, refit: Refit) -> tuple[Uncertainty | None, tuple[
     inside, freedom, variance = inverse.matrix, None, None
     if is_fit and isinstance(objective, Squares):
         r = objective.function.values(at.x)
-        freedom = len(r) - (at.tangents.shape[1] if at.m and n <= MOST_DENSE else at.k - at.m)
+        freedom = len(r) + len(inverse.flat) - (at.tangents.shape[1] if at.m and n <= MOST_DENSE else at.k - at.m)
         if freedom < 1 and not statistics.is_absolute:
             return None, ()
         variance = float(r @ r) / max(freedom, 1)

@@ -134,10 +134,12 @@ class DefaultSolver:
         with np.errstate(all="ignore"):
             return uncertainty(model, self.refit)
 
-    def refit(self, start: np.ndarray, place: int, value: float) -> tuple[np.ndarray, float]:
-        """The best point with one variable fixed, and the objective there; infinite where no point is feasible."""
-        run = DefaultSolver(self.problem.holding(place, value)).run(start, SEARCH_STEPS)
-        is_feasible = run.multipliers is None or ActiveSet(self.problem, run.x, run.multipliers).gap <= 1e-6
+    def refit(self, starts: np.ndarray, place: int, value: float) -> tuple[np.ndarray, float]:
+        """A `Refit`; the objective is infinite where no point is feasible."""
+        held = self.problem.holding(place, value)
+        start = min(map(held.inside, starts), key=lambda x: np.nan_to_num(held.objective.value(x), nan=np.inf))
+        run = DefaultSolver(held).run(start, SEARCH_STEPS)
+        is_feasible = run.multipliers is None or ActiveSet(held, run.x, run.multipliers).gap <= 1e-6
         return run.x, run.value if is_feasible and np.isfinite(run.value) else np.inf
 
     # ---- the compiled loop -------------------------------------------------------------------------

@@ -140,7 +140,8 @@ def minimize(
             debug(lambda: host.like, lambda x: prepared.declared.value_and_gradient(host.rebuild(x)))
         x, aux = jax.tree.map(_on_host, (found.state.x, found.aux))
     # Outside the block, JAX gives these arrays the precision that the user has chosen.
-    x, aux = jax.tree.map(lambda a: jax.device_put(a) if isinstance(a, np.ndarray) else a, (x, aux))
+    with np.errstate(over="ignore"):
+        x, aux = jax.tree.map(lambda a: jax.device_put(a) if isinstance(a, np.ndarray) else a, (x, aux))
     seconds = time.perf_counter() - clock
     compiling = min(seconds, compile_clock.seconds - compiled_before)
     found = dataclasses.replace(found, x=host.rebuild(x), aux=aux, seconds=seconds, compile_seconds=compiling)

@@ -11,7 +11,9 @@ import numpy as np
 __all__ = ["Refit", "profile_end"]
 
 Refit = Callable[[np.ndarray, int, float], tuple[np.ndarray, float]]
-"""`refit(start, i, value)`: the best flat point with coordinate i fixed at a value, and the objective there."""
+"""`refit(starts, i, value)`: the best flat point with coordinate i fixed at a value, and the objective there. The run
+begins at the lowest of the rows `starts`.
+"""
 
 _MOST_REFITS = 30
 _FARTHEST = 100.0  # times the first step; an interval that is longer counts as open
@@ -32,9 +34,7 @@ def profile_end(
     start, at, share, before = x, 0.0, min(1.0, most), inner
     for _ in range(_MOST_REFITS):
         place = bound if share == most else float(x[i] + share * step[i])
-        point, value = refit(start + (share - at) * step, i, place)
-        if not value - lowest <= 9 * rise and np.any(step[np.arange(len(x)) != i]):  # the others have not followed
-            point, value = min((point, value), refit(start, i, place), key=lambda found: found[1])
+        point, value = refit(_predicted(x, start, step, share - at, i, place), i, place)
         root = float(np.sqrt(max(value - lowest, 0.0) / rise))
         if abs(root - 1) < _CLOSE or (root < 1 and share == most):
             return place
@@ -45,9 +45,20 @@ def profile_end(
         slope = (root - before[1]) / (share - before[0])
         before, guess = (share, root), share + (1 - root) / slope if 0 < slope < np.inf else np.inf
         if outer[0] < np.inf:
-            share = guess if inner[0] < guess < outer[0] else (inner[0] + outer[0]) / 2
-            if outer[0] - inner[0] <= 1e-5 * outer[0]:
+            share = guess if inner[0] < guess < outer[0] and outer[1] < 3 else (inner[0] + outer[0]) / 2
+            if outer[0] - inner[0] <= 1e-6 * outer[0]:
                 break
         elif (share := min(guess, 4 * share, most)) > _FARTHEST and not np.isfinite(bound):
             return float(np.sign(step[i]) * np.inf)
     return float(x[i] + share * step[i])
+
+
+def _predicted(x: np.ndarray, start: np.ndarray, step: np.ndarray, share: float, i: int, place: float) -> np.ndarray:
+    """Where the other parameters may be when coordinate i goes to a place: unmoved, or moved along the step.
+
+    A factor such as a in a·exp(k·year) follows the others by its logarithm.
+    """
+    rates = np.divide(step, x, out=np.zeros(len(x)), where=x != 0)
+    shares = [share, np.log(place / start[i]) / rates[i]] if place * start[i] > 0 and rates[i] else [share]
+    moved = [np.where(np.abs(rates) > least, start * np.exp(s * rates), start + s * step) for s in shares for least in (0.1, np.inf)]
+    return np.array([start, *moved])

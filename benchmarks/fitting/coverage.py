@@ -1,0 +1,83 @@
+"""How often the 95% intervals of `fit` contain the truth in 2,000 simulated data sets, and its profiles beside MINOS.
+
+Needs `iminuit`. Each row gives the least and the greatest coverage over the parameters, in percent.
+"""
+
+from __future__ import annotations
+
+import sys
+
+import numpy as np
+
+import fallline as fl
+from benchmarks.timing import report
+
+X, TRUTH = np.linspace(0, 5, 30), np.array([3.0, 0.8, 0.5])
+SIGMA = np.linspace(0.1, 0.03, 30)
+CORRELATED = 0.05**2 * 0.6 ** np.abs(np.subtract.outer(np.arange(30), np.arange(30)))
+
+
+def decay(x, a, k, c):
+    return a * np.exp(-k * x) + c
+
+
+def noisy(random, sigma=0.05):
+    return decay(X, *TRUTH) + sigma * random.standard_normal(30)
+
+
+def weighted(random):
+    return fl.fit(decay, X, noisy(random, SIGMA), TRUTH, sigma=7 * SIGMA), TRUTH
+
+
+def correlated(random):
+    y = random.multivariate_normal(decay(X, *TRUTH), CORRELATED, method="cholesky")
+    return fl.fit(decay, X, y, TRUTH, sigma=CORRELATED, absolute_sigma=True), TRUTH
+
+
+def poisson(random):
+    truth = TRUTH * [20, 1, 20]
+    return fl.fit(decay, X, random.poisson(decay(X, *truth)), truth, loss="poisson"), truth
+
+
+def constrained(random):
+    return fl.fit(decay, X, noisy(random), TRUTH, constraints="a + c = 3.5"), TRUTH
+
+
+def shared(random):
+    return fl.fit(decay, X, [noisy(random), noisy(random) + 1], TRUTH, shared=["k", "a"]), [*TRUTH, 1.5]
+
+
+def beside_minos() -> float:
+    """The largest difference of the ends of a profile interval from MINOS's, relative to their distance from the value."""
+    from iminuit import Minuit
+
+    random, worst = np.random.default_rng(1), 0.0
+    for _ in range(5):
+        y = noisy(random, 0.3)
+        fit = fl.fit(decay, X, y, TRUTH, sigma=0.3, absolute_sigma=True)
+        peer = Minuit(lambda a, k, c, y=y: np.sum((decay(X, a, k, c) - y) ** 2) / 0.3**2, *TRUTH)
+        peer.tol, peer.strategy = 1e-5, 2
+        for level in (0.6827, 0.95):
+            peer.migrad().minos(cl=level)
+            for name, error in peer.merrors.items():
+                ours = np.array(fit.interval(name, level)) - fit.x[name]
+                worst = max(worst, np.max(np.abs(ours / [error.lower, error.upper] - 1)))
+    return float(100 * worst)
+
+
+def main() -> None:
+    repetitions, rows = int(sys.argv[1]) if sys.argv[1:] else 2000, {}
+    for kind in (weighted, correlated, poisson, constrained, shared):
+        random, inside = np.random.default_rng(0), []
+        for _ in range(repetitions):
+            fit, truth = kind(random)
+            ends = np.array([fit.interval(name, method="normal") if fit.success else (0, 0) for name in fit.names])
+            inside.append((ends[:, 0] <= truth) & (truth <= ends[:, 1]))
+        shares = 100 * np.mean(inside, axis=0)
+        rows[kind.__name__] = f"{shares.min():.1f} to {shares.max():.1f}"
+    report(f"coverage of 95% intervals in {repetitions} repetitions", rows, "93 to 97")
+    report("profile intervals beside MINOS", {"largest difference in percent": beside_minos()}, "1")
+
+
+if __name__ == "__main__":
+    main()
