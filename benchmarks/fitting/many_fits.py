@@ -1,4 +1,5 @@
-"""10,000 fits of 200 points with their errors and verdicts, beside a loop over `curve_fit` and beside NLSQ; and a million.
+"""10,000 fits of 200 points with their errors and verdicts, beside a loop over `curve_fit` and beside NLSQ; and a
+million.
 
 Times are CPU seconds. The loops run over a sample of the data sets, and their times are scaled to all.
 """

@@ -1,7 +1,7 @@
 """NIST's 27 nonlinear regression sets with no start given, as a formula and as a NumPy function.
 
-Needs the folder `NIST_STRD` of lmfit's source distribution as its argument. A set is solved where the fit is a certified
-minimum whose sum of squares is at most that of the certified parameters, to six digits.
+Needs the folder `NIST_STRD` of lmfit's source distribution as its argument. A set is solved where the fit is a
+certified minimum whose sum of squares is at most that of the certified parameters, to six digits.
 """
 
 from __future__ import annotations

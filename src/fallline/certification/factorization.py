@@ -156,13 +156,13 @@ class _Judge:
         if np.any(np.abs(change) > self.tolerance**0.5 * np.maximum(np.abs(at.x), 1)):
             reason = f"the gradient is small, but a coordinate is still wrong by {np.max(np.abs(change)):.1e}"
             return Verdict.NOT_STATIONARY, f"{reason}: go on minimizing; there may be no minimum"
+        if self._meets_bound(gain):
+            return Verdict.GLOBAL_MINIMUM, "the value meets the declared lower bound"
         if not self._rises(factor, v, gain):
             return (
                 Verdict.INCONCLUSIVE,
                 "the values around the point do not rise as the derivatives say: it may be a kink",
             )
-        if self._meets_bound(gain):
-            return Verdict.GLOBAL_MINIMUM, "the value meets the declared lower bound"
         farther = change + 10 * problem.rounding * np.abs(at.x) * np.where(change < 0, -1, 1) * at.free
         there = at.hessian_at(problem.inside(at.x + farther), multipliers)
         relative = max(largest_row(at.scaled(there - at.raw)) - at.error, 0) / lower

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import copy
+import functools
+import types
 from collections.abc import Callable, Iterator
 from typing import Any, Self
 
@@ -123,6 +125,14 @@ class Residuals(LeastSquares):
             found = found if self.sigma is None else found / self.sigma
         found = found if self.kept is None else found.ravel()[self.kept]
         return found if self.whitener is None else self.whitener @ found.ravel()
+
+    def in_numpy(self) -> Callable[[PyTree], Any]:
+        """`misfit` for a model of NumPy arrays. A module's attributes are slow to read, so it has a plain copy."""
+        plain: Any = types.SimpleNamespace(
+            **jax.tree.map(lambda a: np.asarray(a) if isinstance(a, jax.Array) else a, vars(self))
+        )
+        plain.predicted = functools.partial(type(self).predicted, plain)
+        return functools.partial(Residuals.misfit, plain, xp=np)
 
     def predicted(self, x: PyTree, inputs: PyTree) -> Any:
         """The model at these inputs."""

@@ -90,7 +90,9 @@ def fit_one(task: Task, data: DataSet, progress: bool | str = False) -> Fit:
         run = solver.run(start, min(task.steps, _ROUGH_STEPS))
         is_cut_short = run.status.ending is Ending.STEP_LIMIT and run.steps < task.steps
         given = None if is_cut_short else Fit(solver, solver.finish(run), curves=curves, reader=task.reader)
-        if given and ((given.success and not given.warnings) or run.status.ending in (Ending.INTERRUPTED, Ending.STEP_LIMIT)):
+        if given and (
+            (given.success and not given.warnings) or run.status.ending in (Ending.INTERRUPTED, Ending.STEP_LIMIT)
+        ):
             return given
         found = _from_search(task, residuals, np.full(len(start), np.nan), options, curves)
         if found and found.status.ending is not Ending.INFEASIBLE:

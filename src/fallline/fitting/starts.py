@@ -181,9 +181,11 @@ def _quickest(problem: Residuals, trials: np.ndarray, random: np.random.Generato
     count, is_plain = np.size(problem.targets), np.ndim(problem.targets) == 1 and problem.whitener is None
 
     def one_by_one(of: Residuals) -> Curves:
+        misfit = of.in_numpy()
+
         def curve(p: np.ndarray) -> np.ndarray | None:
             with contextlib.suppress(Exception):  # far from the answer, a model may fail in any way
-                return real_vector(np.asarray(of.misfit(p, np)))
+                return real_vector(np.asarray(misfit(p)))
 
         def curves(points: np.ndarray) -> np.ndarray:
             rows = [curve(p) for p in points]
@@ -202,8 +204,10 @@ def _quickest(problem: Residuals, trials: np.ndarray, random: np.random.Generato
     )
     sample = problem.replaced(**dict(zip(names, data, strict=True)), kept=None)
 
+    of_sample = sample.in_numpy()
+
     def together(points: np.ndarray) -> np.ndarray:
-        found = np.broadcast_to(sample.misfit(points.T[..., None], np), (len(points), len(places)))
+        found = np.broadcast_to(of_sample(points.T[..., None]), (len(points), len(places)))
         return np.concatenate([found.real, found.imag], axis=1) if np.iscomplexobj(found) else found
 
     right = one_by_one(problem)(trials[:3])

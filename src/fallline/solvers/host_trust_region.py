@@ -118,7 +118,10 @@ def _by_factors(oracle: _Host, box: Box, now: Iterate) -> tuple[Any, Trial]:
     change = move / model.scale
     if box.lower is not None and np.any((now.x + change < box.lower) | (now.x + change > box.upper)):
         downhill = -model.slopes / model.scale * radius / max(steepest, np.finfo(float).tiny)
-        change = box.within(now.x, change, downhill, lambda changes: model.decrease(changes * model.scale))
+        stopped = np.clip(now.x + change, box.lower, box.upper) - now.x
+        along = model.following(stopped * model.scale, np.abs(stopped - change) > 1e-12 * np.abs(change), on_boundary)
+        directions = [change, along / model.scale, downhill]
+        change = box.within(now.x, directions, lambda changes: model.decrease(changes * model.scale))
         move = change * model.scale
         promised = model.decrease(move)
 
@@ -202,6 +205,13 @@ class _Factorized:
                     return self._to_boundary(factor, move, radius), True
             shift = self._next(factor, shift, move, radius)
         return best, True
+
+    def following(self, move: np.ndarray, stops: np.ndarray, is_shifted: bool) -> np.ndarray:
+        """The step in which the coordinates that do not stop at a bound are the best for those that do."""
+        goes, held = self.free & ~stops, np.where(stops, move, 0)
+        shifts = np.where(goes, self.shift if is_shifted else self.flat, 1)
+        factor = Factor(plus_diagonal(scaled(self.matrix, 1.0 * goes, 1.0 * goes), shifts), definite=True)
+        return held - factor.solve(goes * (self.slopes + self.matrix @ held)) if factor.has_inertia() else move
 
     def _next(self, factor: Factor, shift: float, move: np.ndarray, radius: float) -> float:
         """Newton's method for 1/‖s(μ)‖ = 1/Δ."""

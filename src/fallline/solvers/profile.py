@@ -60,5 +60,9 @@ def _predicted(x: np.ndarray, start: np.ndarray, step: np.ndarray, share: float,
     """
     rates = np.divide(step, x, out=np.zeros(len(x)), where=x != 0)
     shares = [share, np.log(place / start[i]) / rates[i]] if place * start[i] > 0 and rates[i] else [share]
-    moved = [np.where(np.abs(rates) > least, start * np.exp(s * rates), start + s * step) for s in shares for least in (0.1, np.inf)]
+    moved = [
+        np.where(np.abs(rates) > least, start * np.exp(s * rates), start + s * step)
+        for s in shares
+        for least in (0.1, np.inf)
+    ]
     return np.array([start, *moved])

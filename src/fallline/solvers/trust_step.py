@@ -31,6 +31,7 @@ Array = Any  # NumPy's or JAX's
 _ACCEPTED = 1e-4  # η
 _MOST_PRODUCTS = 500  # for one step
 _SHARES = 12  # halvings of a step that meets a bound
+_NARROW = 1e-3  # the ratio of the least curvature to the largest below which a valley counts as narrow
 _MOST_BEND = 0.75  # the largest ratio of twice the second-order correction to the step
 
 
@@ -91,15 +92,17 @@ class Box(NamedTuple):
         point = xp.where(point - self.lower <= close, self.lower, point)
         return xp.where(self.upper - point <= close, self.upper, point)
 
-    def within(self, x: Array, change: Array, downhill: Array, decrease: Callable[[Array], Array]) -> Array:
+    def within(self, x: Array, directions: list[Array], decrease: Callable[[Array], Array]) -> Array:
         """The step kept within the bounds; `decrease` gives what the model promises for each row of steps.
 
-        Each coordinate stops at its bound: on the way along the whole step, or along the gradient, which always leads
-        down. What promises most is taken.
+        Each coordinate stops at its bound: on the way along one of the directions, among which the gradient always
+        leads down. What promises most is taken.
         """
         xp = backend_of(x).xp
         shares = 2.0 ** -xp.arange(_SHARES, dtype=x.dtype)[:, None]
-        changes = xp.clip(x + xp.concatenate([shares * change, shares * downhill]), self.lower, self.upper) - x
+        changes = (
+            xp.clip(x + xp.concatenate([shares * direction for direction in directions]), self.lower, self.upper) - x
+        )
         return changes[xp.argmax(decrease(changes))]
 
 
@@ -208,15 +211,23 @@ def spectral_step(oracle: Oracle, box: Box, now: Iterate) -> tuple[Model, Trial,
     move, shift = boundary_step(model.eigenvalues, model.slopes, radius, model.flat)
     promised = unbounded = decrease_of(move, model.eigenvalues, model.slopes)
     change = model.vectors @ move / model.scale
-    if oracle.is_squares:
-        change = change + _bend(oracle, box, now.x, change, model, shift)
+    if oracle.is_squares:  # a free step in a round valley needs no correction
+        is_narrow, straight = (shift > 0) | (model.eigenvalues[0] < _NARROW * model.eigenvalues[-1]), change
+        change = cond(is_narrow, lambda: straight + _bend(oracle, box, now.x, straight, model, shift), lambda: straight)
     if box.lower is not None:
 
         def decrease(changes: Array) -> Array:
             return decrease_of((model.scale * changes) @ model.vectors, model.eigenvalues, model.slopes)
 
         downhill = -(model.vectors @ model.slopes) / model.scale * radius / xp.maximum(steepest, _tiny(now.x))
-        change = box.within(now.x, xp.where(free, change, 0), xp.where(free, downhill, 0), decrease)
+        change, downhill = xp.where(free, change, 0), xp.where(free, downhill, 0)
+        beyond, whole = now.x + change - xp.clip(now.x + change, box.lower, box.upper), change
+
+        def within() -> Array:
+            along = xp.where(free, whole - _following(model, shift, beyond), 0)
+            return box.within(now.x, [whole, xp.where(xp.isfinite(along), along, whole), downhill], decrease)
+
+        change = cond((beyond != 0).any() | ~(decrease(whole) > 0), within, lambda: whole)
         move, promised = (model.scale * change) @ model.vectors, decrease(change)
 
     def gain_for(gradient: Array) -> Array:
@@ -225,6 +236,17 @@ def spectral_step(oracle: Oracle, box: Box, now: Iterate) -> tuple[Model, Trial,
     along = xp.linalg.norm(move), move @ model.slopes, promised, unbounded
     is_convex = model.eigenvalues[0] >= -model.flat
     return model, Trial(change, radius, *along, shift > 0, is_convex, model.gain(model.slopes), gain_for), is_exact
+
+
+def _following(model: Model, shift: Array, beyond: Array) -> Array:
+    """The change with these nonzero entries in which the other coordinates follow as the shifted model says."""
+    xp, stops = backend_of(beyond).xp, beyond != 0
+    inverse = (model.vectors / (model.eigenvalues + xp.maximum(shift, model.flat))) @ model.vectors.T
+    system = xp.where(xp.outer(stops, stops), inverse, 0)
+    system = system + xp.diag(
+        xp.where(stops, 10 * np.finfo(beyond.dtype).eps * xp.abs(xp.diagonal(system)) + _tiny(beyond), 1)
+    )
+    return inverse @ xp.linalg.solve(system, beyond * model.scale) / model.scale
 
 
 def _tiny(x: Array) -> float:

@@ -106,8 +106,8 @@ def _loss(loss: Any, scale: float) -> Loss | None:
 def _ends(bounds: Any, n: int) -> tuple[np.ndarray, np.ndarray]:
     """Lower and upper bounds from those of `least_squares`."""
     try:
-        ends = (bounds.lb, bounds.ub) if isinstance(bounds, Bounds) else bounds
-        lower, upper = (np.array(np.broadcast_to(np.asarray(end, float), n)) for end in ends)
+        ends = (np.squeeze(bounds.lb), np.squeeze(bounds.ub)) if isinstance(bounds, Bounds) else bounds
+        lower, upper = (np.array(end, float).reshape(n) if np.ndim(end) else np.full(n, float(end)) for end in ends)
     except (TypeError, ValueError):
         raise InputError("bounds", repr(bounds), f"Bounds, or (lower, upper), each a number or {n} of them") from None
     if not np.all(lower <= upper):
@@ -273,8 +273,10 @@ def _data(
 ) -> tuple[Any, Any, Any]:
     """The data as arrays, without the points that are left out. Other objects than arrays stay `xdata` as they are."""
     if nan_policy not in (None, "raise", "omit"):
-        got = f"{nan_policy!r}" + ", but `propagate` is not supported for this function" * (nan_policy == "propagate")
-        raise InputError("nan_policy", got, "None, 'raise' or 'omit': nan_policy must be one of these")
+        why = "`nan_policy='propagate'` is not supported by this function." * (nan_policy == "propagate")
+        raise InputError(
+            "nan_policy", repr(nan_policy), f"another: nan_policy must be one of {{None, 'raise', 'omit'}}. {why}"
+        )
     is_array = isinstance(xdata, list | tuple | np.ndarray) or getattr(xdata, "ndim", 0) == 1
     x, y = (
         np.asarray(xdata, float) if is_array else xdata,

@@ -96,6 +96,8 @@ def minimize(
     result.status = dict(zip(_ENDINGS, _STATUS.get(name, _STATUS[""]), strict=True)).get(
         ending, 2 + 6 * (name == "slsqp")
     )
+    if result.status == 99:
+        result.message = f"`callback` raised `StopIteration`. {result.message}"
     if name == "trust-constr":
         result.grad, result.jac = result.jac, result.pop("constr_jac", [])
     return result

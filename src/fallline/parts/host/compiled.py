@@ -129,7 +129,7 @@ class Compiled(Function):
         self._is_small = self._is_quick and self.n <= 16  # its values come with its Jacobian, which saves a program
         self._structure: list[Any] | None = [None, None] if self.n <= MOST_DENSE else None
         self._approximate: Numerical | None = None
-        self._has_differences = False
+        self._has_differences, self._unchecked = False, True
 
     @property
     def is_approximate(self) -> bool:  # type: ignore[override]
@@ -166,8 +166,8 @@ class Compiled(Function):
         return self._last[1] if self._last[0] == x.tobytes() else self._plain[1]
 
     def probe(self, x: np.ndarray) -> np.ndarray:
-        last = self._last
-        found, self._last = self.values(x), last
+        last = self._last, self._unchecked
+        found, (self._last, self._unchecked) = self.values(x), last
         return found
 
     def _blocks(self, derive: Callable[..., Any], x: np.ndarray, seeds: np.ndarray, *more: np.ndarray) -> Any:
@@ -191,15 +191,17 @@ class Compiled(Function):
         if self._last[0] != x.tobytes():
             self._linearize(x)
         key, found, jacobian = self._last
-        if jacobian is None or (np.isnan(np.sum(entries(jacobian))) and _is_lost(jacobian, found)):
+        if jacobian is None or (self._unchecked and np.isnan(np.sum(entries(jacobian))) and _is_lost(jacobian, found)):
             self._used["finite differences" + (" where automatic ones are NaN" if jacobian is not None else "")] = None
             exact, jacobian = jacobian, self._differences.jacobian(x)
             if exact is not None and is_dense(exact):
                 jacobian = np.where(np.isnan(exact), jacobian, exact)
             self._last, self._has_differences = (key, found, jacobian), True
+        self._unchecked = False
         return jacobian
 
     def _linearize(self, x: np.ndarray) -> None:
+        self._unchecked = True
         coloring = None if self.is_scalar else self._colored(x)[0]
         modes = (_forward, _reverse) if self.size >= self.n and not self.is_scalar else (_reverse, _forward)
         if coloring and (answer := self._blocks(_forward if coloring.by_columns else _reverse, x, coloring.seeds)):

@@ -30,7 +30,7 @@ from .functions import Function
 from .objectives import Loss, Scalar, Squares
 from .problem import HostProblem, Statistics
 
-__all__ = ["check_given", "host_problem", "of_oracles", "real_vector", "robust_loss", "with_padding"]
+__all__ = ["check_given", "host_problem", "of_oracles", "real_vector", "robust_loss"]
 
 _LENGTHS = (256, 1024, 2048, 4096, 8192, 16384, 32768)  # to which data are padded, so that fits share compiled code
 
@@ -133,7 +133,7 @@ def _compiled(
 
     objective = None
     if isinstance(declared, Residuals) and isinstance(bound, Residuals):
-        padded, kept = with_padding(declared, bound, x, rebuild), _count(bound)
+        padded, kept = _with_padding(declared, bound, x, rebuild), _count(bound)
         size = kept if padded is bound else _count(padded)
         function = Compiled(_residuals, padded, x, size, lower, upper, kept=kept, magnitude=_magnitude(bound))
         objective = _squares(bound, function)
@@ -156,30 +156,40 @@ def _count(traced: Residuals) -> int:
     return np.size(traced.targets if traced.kept is None else traced.kept) * (1 + is_complex)
 
 
-def with_padding(
-    declared: Residuals, traced: Residuals, x: PyTree, rebuild: Callable[..., Any], length: int | None = None
-) -> Residuals:
+def _with_padding(declared: Residuals, traced: Residuals, x: PyTree, rebuild: Callable[..., Any]) -> Residuals:
     """The traced problem with its last point repeated up to a length, if its model is provably pointwise."""
     count = np.size(traced.targets)
-    length = length or next((length for length in _LENGTHS if length >= count), count)
+    length = next((length for length in _LENGTHS if length >= count), count)
     program: Any = traced.model
     if np.ndim(traced.targets) != 1 or count != _count(traced) or traced.whitener is not None or length == count:
         return traced
     arrays = jax.tree.leaves(traced.inputs)
     others = len(program.jaxpr.invars) - len(arrays)
-    if traced.kept is not None or count == 1 or not is_pointwise(program.jaxpr, count, others):
+    known = _padded_programs(program, length)
+    if traced.kept is not None or count == 1 or not (known or is_pointwise(program.jaxpr, count, others)):
         return traced
 
     def padded(a: Any) -> Any:
         return np.asarray(a)[np.minimum(np.arange(length), count - 1)] if np.shape(a)[:1] == (count,) else a
 
     data = {name: jax.tree.map(padded, getattr(traced, name)) for name in ("inputs", "targets", "sigma", "sigma_x")}
-    try:
-        longer = declared.replaced(**data, integers=()).of_arrays(x, rebuild)
-    except InputError:
-        return traced
-    is_same = len(longer.consts) == len(traced.consts) and all(map(np.array_equal, longer.consts, traced.consts))
-    return longer if is_same and same_arithmetic(program.jaxpr, longer.model.jaxpr) else traced  # type: ignore[attr-defined]
+    if not known:
+        try:
+            longer: Any = declared.replaced(**data, integers=()).of_arrays(x, rebuild)
+        except InputError:
+            return traced
+        if trees.signature(longer.consts) != trees.signature(traced.consts) or not same_arithmetic(
+            program.jaxpr, longer.model.jaxpr
+        ):
+            return traced
+        known.append(longer.model)
+    return traced.replaced(**data, model=known[0])
+
+
+@functools.lru_cache(maxsize=256)
+def _padded_programs(program: Any, length: int) -> list[Any]:
+    """A list for the same program with data of this length."""
+    return []
 
 
 # ---- functions of NumPy ------------------------------------------------------------------------------
@@ -229,7 +239,7 @@ def _numerical(
                 errors.append(error)
                 continue
             variant.check_predictions([np.asarray(leaf) * 1.0 for leaf in jax.tree.leaves(predicted)], x)
-            misfit = functools.partial(variant.misfit, xp=np)
+            misfit = variant.in_numpy()
             function = Numerical(
                 lambda flat, misfit=misfit: real_vector(misfit(point(flat))),
                 lower,

@@ -151,10 +151,18 @@ class Squares(Scalar):
         if (stiffness := self._stiffness(x)) is not None:
             along = self.function.jacobian(x) if basis is None else self.function.jacobian(x) @ basis
             parts.append(along.T @ scaled(along, stiffness[1]))
-        return summed([*parts, self.function.curvature(x, self.forces(x), basis)], len(x))
+        bent = None if self._is_exact_fit(x) else self.function.curvature(x, self.forces(x), basis)
+        return summed([*parts, bent], len(x))
+
+    def _is_exact_fit(self, x: np.ndarray) -> bool:
+        """Whether the residuals are rounding errors, so that differences for their curvature would be wasted."""
+        if not self.function.is_approximate:
+            return False
+        terms = self.magnitude + np.linalg.norm(abs(self.function.jacobian(x)) @ np.abs(x))
+        return bool(np.linalg.norm(self.function.values(x)) <= 10 * _EPS * terms)
 
     def hessian_error(self, x: np.ndarray, basis: np.ndarray | None = None) -> Matrix | None:
-        return self.function.curvature_error(x, self.forces(x), basis)
+        return None if self._is_exact_fit(x) else self.function.curvature_error(x, self.forces(x), basis)
 
     def products(self, x: np.ndarray) -> Callable[[np.ndarray], np.ndarray]:
         hessian = self.hessian(x)
