@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import importlib
+import re
 import sys
 import types
 from importlib import metadata
 from pathlib import Path
 from typing import Any
+
+_CONSTRAINED = ("_constrained_minimisation", "_quadratic_problems", "_bounded_minimisation")
 
 
 def problems() -> list:
@@ -20,11 +23,22 @@ def problems() -> list:
 def named(name: str) -> Any:
     """One problem with constraints, or one system of equations."""
     root = _prepare()
-    for kind in ("_constrained_minimisation", "_nonlinear_equations", "_quadratic_problems"):
-        if (root / kind / f"{name.lower()}.py").exists():
+    for kind in (*_CONSTRAINED, "_nonlinear_equations"):
+        if found := re.search(rf"^from \.(\w+) import (\([^)]*|.*)\b{name}\b", _index(kind), re.MULTILINE):
             _stub(f"sif2jax.cutest.{kind}", root / kind)
-            return getattr(importlib.import_module(f"sif2jax.cutest.{kind}.{name.lower()}"), name)()
+            return getattr(importlib.import_module(f"sif2jax.cutest.{kind}.{found[1]}"), name)()
     raise LookupError(name)
+
+
+def constrained_names() -> list[str]:
+    """Those of all minimization problems with bounds or constraints."""
+    return sorted(
+        {name for kind in _CONSTRAINED for name in re.findall(r"^    (\w+)\(\),", _index(kind), re.MULTILINE)}
+    )
+
+
+def _index(kind: str) -> str:
+    return (_prepare() / kind / "__init__.py").read_text("utf-8")
 
 
 def _prepare() -> Path:

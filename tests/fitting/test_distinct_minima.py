@@ -1,10 +1,11 @@
 """Which ends of the runs from several starts count as the same curve."""
 
-from types import SimpleNamespace
+import numpy as np
 
-from fallline.fitting.curve import _distinct
+import fallline as fl
 
 
 def test_exact_fits_that_differ_by_rounding_are_one_minimum():
-    groups = _distinct([SimpleNamespace(value=value) for value in (2.0, 1e-25, 0.0, 2.0 + 1e-9, 1e-3)])
-    assert [[run.value for run in group] for group in groups] == [[0.0, 1e-25], [1e-3], [2.0, 2.0 + 1e-9]]
+    x = np.linspace(0, 5, 20)
+    fit = fl.fit("a*exp(-k*x)", x, 3 * np.exp(-0.8 * x))
+    assert fit.search.reached > 1 and not any(np.allclose(other, [3, 0.8]) for other in fit.search.others)

@@ -170,6 +170,6 @@ def batch_for(task: Task, first: DataSet, start: np.ndarray, mesh: Any, *, pads:
                 found, task.model(start, declared.inputs), 1e-9, 0, equal_nan=True
             ):
                 return None
-        is_alone = not pads or is_pointwise(program.jaxpr, len(first.y), len(program.jaxpr.invars) - len(arrays))
+        is_alone = not pads or is_pointwise(program.jaxpr, len(first.y), len(arrays))
         return Batch(task, traced, mesh) if is_alone and not traced.kinks(start) else None
     return None

@@ -36,12 +36,12 @@ def _shapes(variables: Any) -> list[tuple[int, ...]]:
     return [getattr(v.aval, "shape", ()) for v in variables]
 
 
-def is_pointwise(jaxpr: Any, count: int, others: int) -> bool:
+def is_pointwise(jaxpr: Any, count: int, arrays: int) -> bool:
     """Whether row i of the result depends on no other rows of the data than i.
 
-    The data have `count` rows. The first inputs of the program, `others` of them, are not data.
+    The data have `count` rows, and are the last inputs of the program, `arrays` of them.
     """
-    if any(count in shape for shape in _shapes(jaxpr.invars[:others])):
+    if any(count in shape for shape in _shapes(jaxpr.invars[: len(jaxpr.invars) - arrays])):
         return False
     for eqn in _equations(jaxpr):
         taken, made = _shapes(eqn.invars), _shapes(eqn.outvars)

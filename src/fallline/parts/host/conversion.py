@@ -164,9 +164,8 @@ def _with_padding(declared: Residuals, traced: Residuals, x: PyTree, rebuild: Ca
     if np.ndim(traced.targets) != 1 or count != _count(traced) or traced.whitener is not None or length == count:
         return traced
     arrays = jax.tree.leaves(traced.inputs)
-    others = len(program.jaxpr.invars) - len(arrays)
     known = _padded_programs(program, length)
-    if traced.kept is not None or count == 1 or not (known or is_pointwise(program.jaxpr, count, others)):
+    if traced.kept is not None or count == 1 or not (known or is_pointwise(program.jaxpr, count, len(arrays))):
         return traced
 
     def padded(a: Any) -> Any:

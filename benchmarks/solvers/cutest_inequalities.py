@@ -1,0 +1,178 @@
+"""A fixed random 100 of the CUTEst problems with bounds or inequalities and at most 5,000 variables, beside IPOPT.
+
+Needs `casadi` and `pip install --no-deps sif2jax`. Both solvers have their defaults, the same sparse derivatives, and a
+minute of CPU time. A problem is solved where its solver says so and no constraint is violated by more than 1e-4. Each
+runs in a process of its own; names of problems may be given as arguments.
+"""
+
+from __future__ import annotations
+
+import json
+import resource
+import subprocess
+import sys
+import time
+
+import numpy as np
+
+from benchmarks.solvers.cutest_problems import constrained_names, named
+from benchmarks.timing import report
+
+COUNT, MOST_VARIABLES, SECONDS = 100, 5000, 60
+
+
+def statement(name):
+    """The arguments of `minimize` for a problem; None unless it belongs to the benchmark."""
+    import jax
+    import jax.numpy as jnp
+    from jax.flatten_util import ravel_pytree
+    from scipy.optimize import NonlinearConstraint
+
+    jax.config.update("jax_enable_x64", True)
+    problem = named(name)
+    x0, rebuild = ravel_pytree(problem.y0)
+    if x0.size > MOST_VARIABLES:
+        return None
+    args, rows = problem.args, getattr(problem, "constraint", lambda _: (None, None))
+    found = {"problem": lambda x: jnp.asarray(problem.objective(rebuild(x), args), float), "x0": np.asarray(x0, float)}
+    if problem.bounds is not None:
+        found["lower"], found["upper"] = (np.asarray(ravel_pytree(a)[0], float) for a in problem.bounds)
+    equal, above = (sum(a.size for a in jax.tree.leaves(part)) for part in jax.eval_shape(rows, problem.y0))
+    if equal + above:
+        most = np.repeat([0, np.inf], [equal, above])
+        found["constraints"] = NonlinearConstraint(lambda x: ravel_pytree(rows(rebuild(x)))[0], 0, most)
+    return found if above or np.isfinite([found.get("lower", np.inf), found.get("upper", np.inf)]).any() else None
+
+
+def with_fallline(given):
+    import fallline as fl
+
+    found = fl.minimize(**given, progress=False)
+    return np.asarray(found.x), bool(found.success), found.status.name
+
+
+def with_ipopt(given):
+    import casadi as ca
+    from scipy import sparse
+
+    from fallline.solvers.preparation import Statement
+
+    host = Statement(**given).on_host()
+    f, rows, x0 = host.objective, host.constraints, host.inside(given["x0"])
+    n, m, random = len(x0), len(rows.least) if rows else 0, np.random.default_rng(0)
+
+    def values(x):
+        return rows.function.values(x) if m else np.zeros(0)
+
+    def jacobian(x):
+        return sparse.csc_array(rows.function.jacobian(x) if m else (0, n))
+
+    def hessian(x, weight, multipliers):
+        bent = rows.function.curvature(x, multipliers) if m else None
+        whole = weight * sparse.csc_array(f.hessian(x))
+        return sparse.triu(whole if bent is None else whole + sparse.csc_array(bent), format="csc")
+
+    def pattern(matrix_at):
+        width = np.minimum(host.upper - host.lower, 0.1 * np.maximum(np.abs(x0), 1))
+        near = [host.inside(x0 + width * random.uniform(-0.5, 0.5, n)) for _ in range(12)]
+        found = sparse.csc_array(sum(1.0 * (matrix_at(x) != 0) for x in near)).sorted_indices()
+        return ca.Sparsity(*found.shape, found.indptr.tolist(), found.indices.tolist())
+
+    class Given(ca.Callback):
+        """A function of NumPy, with the names and sparsities of what it takes and gives."""
+
+        def __init__(self, function, takes, gives):
+            super().__init__()
+            self.function, self.takes, self.gives = function, list(takes.items()), list(gives.items())
+            self.places = [tuple(map(np.array, shape.get_triplet())) for shape in gives.values()]
+            self.construct("given")
+
+        get_n_in = lambda self: len(self.takes)  # noqa: E731
+        get_n_out = lambda self: len(self.gives)  # noqa: E731
+        get_name_in = lambda self, i: self.takes[i][0]  # noqa: E731
+        get_name_out = lambda self, i: self.gives[i][0]  # noqa: E731
+        get_sparsity_in = lambda self, i: self.takes[i][1]  # noqa: E731
+        get_sparsity_out = lambda self, i: self.gives[i][1]  # noqa: E731
+        has_eval_buffer = lambda self: True  # noqa: E731
+
+        def eval_buffer(self, taken, made):
+            arrays = [
+                np.zeros(s.nnz()) if a is None else np.frombuffer(a).copy()
+                for a, (_, s) in zip(taken, self.takes, strict=True)
+            ]
+            for found, places, target in zip(self.function(*arrays), self.places, made, strict=True):
+                if target is not None and len(places[0]):
+                    np.frombuffer(target)[:] = found[places] if sparse.issparse(found) else found
+            return 0
+
+    dense = ca.Sparsity.dense
+    point, value, limits = {"x": dense(n), "p": dense(0, 1)}, {"f": dense(1)}, {"g": dense(m, 1)}
+    curved = pattern(lambda x: hessian(x, 1.0, random.standard_normal(m)))
+    parts = {
+        "grad_f": Given(lambda x, _: f.first_order(x), point, value | {"slope": dense(n)}),
+        "jac_g": Given(lambda x, _: (values(x), jacobian(x)), point, limits | {"jacobian": pattern(jacobian)}),
+        "hess_lag": Given(
+            lambda x, _, weight, multipliers: [hessian(x, weight[0], multipliers)],
+            point | {"weight": dense(1), "multipliers": dense(m, 1)},
+            {"hessian": curved},
+        ),
+    }
+    every = Given(lambda x, _: (f.value(x), values(x)), point, value | limits)
+    quiet = {"ipopt.print_level": 0, "print_time": 0, "ipopt.sb": "yes", "no_nlp_grad": True, "calc_lam_p": False}
+    solve = ca.nlpsol("solve", "ipopt", every, quiet | parts)
+    found = solve(x0=x0, lbx=host.lower, ubx=host.upper, **({"lbg": rows.least, "ubg": rows.most} if m else {}))
+    return np.asarray(found["x"]).ravel(), solve.stats()["success"], solve.stats()["return_status"]
+
+
+SOLVERS = {"fallline": with_fallline, "IPOPT": with_ipopt}
+
+
+def work(who, name):
+    """Print how one solver ends on one problem."""
+    resource.setrlimit(resource.RLIMIT_CPU, (SECONDS, SECONDS))
+    given = statement(name)
+    print(json.dumps(given and {"variables": len(given["x0"]), "status": "time limit", "solved": False}), flush=True)
+    if given is not None:
+        began = time.process_time()
+        x, success, status = SOLVERS[who](given)
+        seconds, violation, rows = time.process_time() - began, 0.0, given.get("constraints")
+        if rows is not None:
+            violation = float(np.max(np.abs((c := np.asarray(rows.fun(x))) - np.clip(c, rows.lb, rows.ub))))
+        status = f"{status}, violation {violation:.0e}" if success and violation > 1e-4 else status
+        found = {"variables": len(x), "status": status, "solved": success and violation <= 1e-4, "seconds": seconds}
+        print(json.dumps(found | {"value": float(given["problem"](x))}))
+
+
+def ending(who, name):
+    command = [sys.executable, "-m", "benchmarks.solvers.cutest_inequalities", "--work", who, name]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    found = json.loads(done.stdout.splitlines()[-1]) if done.stdout else None
+    return found | {"status": done.stderr.splitlines()[-1][:100]} if found and done.returncode == 1 else found
+
+
+def main() -> None:
+    if sys.argv[1:2] == ["--work"]:
+        return work(*sys.argv[2:])
+    ends = {}
+    for name in sys.argv[1:] or np.random.default_rng(0).permutation(constrained_names()).tolist():
+        if len(ends) < COUNT and (ours := ending("fallline", name)):
+            ends[name] = ours, ending("IPOPT", name)
+            print(name, *ends[name], flush=True)
+    rows = {f"solved by {who}": sum(pair[i]["solved"] for pair in ends.values()) for i, who in enumerate(SOLVERS)}
+    both = [(ours, peer) for ours, peer in ends.values() if ours["solved"] and peer["solved"]]
+    gaps = np.array([(ours["value"] - peer["value"]) / max(abs(peer["value"]), 1) for ours, peer in both])
+    rows |= {"fallline lower by 1e-4": int(np.sum(gaps < -1e-4)), "IPOPT lower by 1e-4": int(np.sum(gaps > 1e-4))}
+    report(f"{len(ends)} CUTEst problems with bounds or inequalities", rows, "as many as IPOPT")
+    missed = {name: pair for name, pair in ends.items() if not pair[0]["solved"]}
+    report(
+        "not solved by fallline",
+        {
+            name: {"variables": ours["variables"], "fallline": ours["status"], "IPOPT": peer["status"]}
+            for name, (ours, peer) in missed.items()
+        },
+    )
+    return None
+
+
+if __name__ == "__main__":
+    main()
