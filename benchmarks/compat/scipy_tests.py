@@ -27,7 +27,7 @@ EXCLUDED = {}
 
 
 class Recorder:
-    """A plugin for pytest that puts our functions into the test modules, and notes how each test that calls them ends."""
+    """A pytest plugin that puts our functions into the test modules, and notes how their tests end."""
 
     def __init__(self):
         self.called, self.ends = False, defaultdict(dict)

@@ -48,7 +48,7 @@ def shared(random):
 
 
 def beside_minos() -> float:
-    """The largest difference of the ends of a profile interval from MINOS's, relative to their distance from the value."""
+    """The largest difference of a profile interval's ends from MINOS's, relative to their distance from the value."""
     from iminuit import Minuit
 
     random, worst = np.random.default_rng(1), 0.0

@@ -82,6 +82,18 @@ def test_the_advice_for_a_far_origin(name, formula, shifted, parameter, expected
     assert found["standard error"] == pytest.approx(expected[1], rel=0.05)
 
 
+@pytest.mark.parametrize(
+    ("name", "formula", "parameter", "value", "error"),
+    [("years.csv", "a*exp(b*year)", "b", 0.1975, 0.0012), ("unix_time.csv", "a*t^2+b*t+c", "a", 9.972e-6, 0.025e-6)],
+)
+def test_a_far_origin_as_it_is(name, formula, parameter, value, error, run):
+    result = run("fit", CASES / name, formula, "--json")
+    found = result.json["parameters"][parameter]
+    assert result.code == 0 and "global minimum" not in result.out
+    assert found["value"] == pytest.approx(value, abs=0.3 * error)
+    assert found["standard error"] == pytest.approx(error, rel=0.1)
+
+
 def test_a_comment_of_two_words_leaves_the_names_x_and_y(run, folder):
     (folder / "a.txt").write_text("# my data\n1 3\n2 5.5\n3 7")
     assert values(run("fit", "a.txt", "y = a*x+b", "--json"))["a"] == pytest.approx(2)

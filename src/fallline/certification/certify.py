@@ -44,6 +44,7 @@ from ..core.models.torch_problem import TorchProblem
 from ..core.prepared import Prepared, prepare_problem
 from ..core.problem import Problem
 from ..core.progress import Bar, check_progress, interruptible
+from ..core.residuals import Residuals
 from ..core.setup import check_key
 from .bounds import Box, flat_bounds
 from .constraint_manifold import Surface
@@ -202,6 +203,8 @@ def certified(prepared: Prepared, lower: Any, upper: Any, limits: Limits, clock:
 
         numbers = float(limits.curvature_tolerance), float(limits.failure_probability), int(limits.max_hvp)
         settings = Settings(tolerance, *numbers, is_dense, _generator(0 if limits.key is None else limits.key), report)
+        if isinstance(fit := prepared.declared, Residuals) and fit.magnitude:  # residuals that count beside the data
+            settings = dataclasses.replace(settings, most_excess=(tolerance * fit.magnitude) ** 2)
         if box is None:
             found = _unconstrained(prepared, rounding, settings)
         elif not n:

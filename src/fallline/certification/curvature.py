@@ -92,7 +92,7 @@ def minimum(
         return Finding(Verdict.INCONCLUSIVE, reason + ", or use float64" * (at.rounding > 1e-10), is_measured=True)
     if at.bound is not None:
         # Rounding errors, and what further steps could still lower the value by.
-        met = at.value_rounding(at.bound) + 0.01 * near.gain
+        met = min(at.value_rounding(at.bound) + 0.01 * near.gain, at.settings.most_excess)
         at.facts.update(value_tolerance=met)
         if why and has_arrived(at, near) and min(at.value, near.value) <= at.bound + met:
             return claimed(at, Verdict.GLOBAL_MINIMUM, "the value meets the declared lower bound", near, deflate)

@@ -45,6 +45,7 @@ class Settings:
     is_dense: bool
     random: np.random.Generator
     report: Report
+    most_excess: float = np.inf  # over the lower bound, that rounding errors may excuse
 
 
 @dataclasses.dataclass(frozen=True)

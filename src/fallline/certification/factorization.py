@@ -140,6 +140,8 @@ class _Judge:
         if (bound := self.problem.lower_bound) is None:
             return False
         met = 100 * self.problem.rounding * abs(bound) + self.rounding_rise + self.noise + 0.01 * gain
+        if magnitude := getattr(self.problem.objective, "magnitude", 0):  # residuals that count beside the data
+            met = min(met, (self.tolerance * magnitude) ** 2)
         self.facts["value_tolerance"] = met
         return self.at.value - gain <= bound + met
 

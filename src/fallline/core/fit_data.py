@@ -152,13 +152,13 @@ def whitener(covariance: Any) -> Any:
     """L⁻¹ for the covariance matrix L Lᵀ."""
     if is_traced(covariance):
         return jax.numpy.linalg.inv(jax.numpy.linalg.cholesky(covariance))
-    from scipy.linalg import solve_triangular
-
     covariance, expected = np.asarray(covariance), "a symmetric, positive definite covariance matrix"
     roots = np.sqrt(np.abs(np.diagonal(covariance)))
     if not np.all(np.abs(covariance - covariance.T) <= 1e-6 * np.outer(roots, roots)):
         raise InputError("sigma", "a matrix that is not symmetric", expected)
     try:
-        return solve_triangular(np.linalg.cholesky(covariance), np.eye(len(covariance)), lower=True)
+        if not roots.all():
+            raise np.linalg.LinAlgError
+        return np.tril(np.linalg.inv(np.linalg.cholesky(covariance / np.outer(roots, roots)))) / roots
     except np.linalg.LinAlgError:
         raise InputError("sigma", "a matrix that is not positive definite", expected) from None

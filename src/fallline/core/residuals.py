@@ -93,8 +93,8 @@ class Residuals(LeastSquares):
             data = (None, None, _one_sigma(sigma, sigma_x), None, None, None, 0, ())
         else:
             data = fit_data(inputs, targets, sigma, sigma_x, nan_policy == "omit")
-        self.inputs, self.targets, self.sigma, self.sigma_x, self.whitener, self.kept, *counts = data
-        self.omitted, self.integers = counts
+        self.inputs, self.targets, self.sigma, self.sigma_x, self.whitener, self.kept = data[:6]
+        self.omitted, self.integers = data[6], data[7]
         self.model, self.absolute_sigma, self.loss, self.loss_scale = model, absolute_sigma, loss, loss_scale
         self.consts, self.is_part = [], False
         if loss == "poisson":
@@ -103,7 +103,7 @@ class Residuals(LeastSquares):
     def replaced(self, **fields: Any) -> Self:
         """A copy with other fields, which are not checked."""
         other = copy.copy(self)
-        other.__dict__.update(fields)
+        vars(other).update(fields)
         return other
 
     def residuals(self, x: PyTree) -> Float[Array, " m"]:
@@ -168,6 +168,16 @@ class Residuals(LeastSquares):
         return 0.0
 
     @property
+    def magnitude(self) -> float:
+        """The norm of the targets in the units of the residuals; 0 without targets."""
+        if self.targets is None:
+            return 0.0
+        targets = np.ravel(np.asarray(self.targets) / (1 if self.sigma is None else np.asarray(self.sigma)))
+        if self.whitener is not None:
+            targets = np.abs(self.whitener) @ np.abs(targets if self.kept is None else targets[self.kept])
+        return float(np.sqrt(targets.sum()) if self.loss == "poisson" else np.linalg.norm(targets))
+
+    @property
     def label(self) -> str:
         return f"Residuals({getattr(self.model, '__name__', type(self.model).__name__)})"
 
@@ -200,7 +210,7 @@ class Residuals(LeastSquares):
         check_no_nan("model", consts)
         self.check_predictions(program.results, x)
         traced = object.__new__(_Traced)
-        traced.__dict__.update(self.__dict__, model=program, consts=consts, omitted=0, integers=())
+        vars(traced).update(vars(self), model=program, consts=consts, omitted=0, integers=())
         return traced
 
     def check_predictions(self, leaves: list[Any], x: PyTree) -> None:

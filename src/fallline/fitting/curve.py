@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import time
 from collections.abc import Mapping
+from typing import Any
 
 import numpy as np
 from jaxtyping import Float
@@ -70,10 +71,10 @@ def fit(formula: Formula, data: Data, given: Point, bounds: Bounds, *, progress:
     """
     clock, compiled_before = time.perf_counter(), compile_clock.seconds
     lower, upper = ({name: ends[side] for name, ends in bounds.items()} for side in (0, 1))
-    options = {"sigma": data.sigma, "absolute_sigma": data.sigma is not None, "lower": lower, "upper": upper}
+    options: dict[str, Any] = {"sigma": data.sigma, "absolute_sigma": data.sigma is not None, "progress": progress}
     start = {name: given.get(name) for name in sorted(bounds)}
     try:
-        found = fit_model(formula, y=data.targets, p0=start, data=data.inputs, progress=progress, **options)
+        found = fit_model(formula, y=data.targets, p0=start, data=data.inputs, lower=lower, upper=upper, **options)
     except InputError as error:
         if error.argument == "model":
             return None
@@ -81,9 +82,8 @@ def fit(formula: Formula, data: Data, given: Point, bounds: Bounds, *, progress:
     assert isinstance(found, result.Fit)
     if not np.isfinite(found.value):
         return None
-    is_exact = data.sigma is None and found.chi2 < _EXACT * float(
-        np.sum(data.targets**2)
-    )  # no scatter tells the errors
+    # Without scatter nothing tells the errors.
+    is_exact = data.sigma is None and found.chi2 < _EXACT * float(np.sum(data.targets**2))
     measures = {"R²": found.r2} if np.isfinite(found.r2) else {}
     solution = dataclasses.replace(
         found.solution,

@@ -42,7 +42,7 @@ def _draw(fit: Fit, curve: Curve, reader: Reader, ax: Any, below: Any, color: st
     y, fitted = np.ravel(np.ma.filled(data.y, np.nan)), np.ravel(fit.predict(group=curve.label))
     is_curve = len(inputs) == 1 and np.shape(inputs[0]) == np.shape(data.y) == y.shape and not np.iscomplexobj(y)
     if np.iscomplexobj(y):
-        y, fitted = (np.concatenate([a.real, a.imag]) for a in (y, fitted))
+        y, fitted = (np.concatenate([np.real(a), np.imag(a)]) for a in (y, fitted))
     x = np.ma.filled(inputs[0] * 1.0, np.nan) if is_curve else fitted
     low, high = np.nanmin(x), np.nanmax(x)
     is_log = is_curve and low > 0 and high > 300 * low and np.nanmedian(x) < 0.1 * high

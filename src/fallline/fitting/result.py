@@ -116,15 +116,23 @@ class Fit(Result):
         *,
         curves: list[Curve],
         reader: Reader,
+        units: Any = 1.0,
     ):
-        self._solver, self._reader, self.curves, self.search = solver, reader, curves, search
+        self._solver, self._reader, self.curves = solver, reader, curves
+        self.search = search._replace(others=[x * units for x in search.others])
         self.solution = solver.solution(solved)
-        self.names, self.values, self.value = solver.problem.names, solved.run.x, solved.run.value
+        # The solver's variables are the parameters in these units.
+        self._x, self._units, self._sure = solved.run.x, units * np.ones(len(solved.run.x)), self.solution.uncertainty
+        if np.any(self._units != 1):
+            x, sure = self._x * units, self._sure and self._sure.times(self._units)
+            certificate = self.solution.certificate and dataclasses.replace(self.solution.certificate, x=x)
+            self.solution = dataclasses.replace(self.solution, x=x, x64=x, uncertainty=sure, certificate=certificate)
+        self.names, self.values, self.value = solver.problem.names, self._x * units, solved.run.value
         self.status: Status = self.solution.status
         self.certificate: Certificate | None = self.solution.certificate
         self.uncertainty: Uncertainty | None = self.solution.uncertainty
         self.warnings: tuple[str, ...] = self.solution.warnings
-        r, problem = solver.problem.objective.function.values(self.values), solver.problem
+        r, problem = solver.problem.objective.function.values(self._x), solver.problem
         self.chi2, self.points, self.omitted = float(r @ r), len(r), sum(curve.residuals.omitted for curve in curves)
         self.origins = reader.origins
         equations = 0 if problem.constraints is None else solved.model.m if solved.model else 0
@@ -204,10 +212,10 @@ class Fit(Result):
         return float(special.ndtri(side) if self._is_absolute else special.stdtrit(self.freedom, side))
 
     def _known(self) -> Uncertainty:
-        if self.uncertainty is None:
+        if self._sure is None:
             why = "no degree of freedom" if self.success else f"the status '{self.status.name}'"
             raise InputError("fit", f"one without standard errors, since it has {why}", "a converged fit with errors")
-        return self.uncertainty
+        return self._sure
 
     def _estimate(self, function: Callable[[np.ndarray], Any], places: np.ndarray) -> Estimate:
         """A function of all parameters, with its error to first order in those at `places`."""
@@ -217,12 +225,11 @@ class Fit(Result):
             errors = sure.standard_errors[places]
             used, columns = places[errors > 0], []
             for i, error in zip(used, errors[errors > 0], strict=True):
-                size = abs(self.values[i])
+                size = abs(self._x[i])
                 step = max(1e-4 * error, 1e-12 * size) if error < np.inf else 1e-6 * (size or 1)
-                ends = [problem.inside(self.values + np.eye(1, len(self.values), i)[0] * s) for s in (step, -step)]
-                columns.append(
-                    real_vector(np.asarray(function(ends[0])) - function(ends[1])) / (ends[0][i] - ends[1][i])
-                )
+                ends = [problem.inside(self._x + np.eye(1, len(self._x), i)[0] * s) for s in (step, -step)]
+                high, low = (np.asarray(function(end * self._units)) for end in ends)
+                columns.append(real_vector(high - low) / (ends[0][i] - ends[1][i]))
             slopes = np.array(columns).reshape(len(used), real_vector(value).size)
             variance = np.sum(slopes * (sure.determined[np.ix_(used, used)] @ slopes), axis=0)
             if sure.flat is not None:  # along these directions the function must be constant
@@ -294,25 +301,29 @@ class Fit(Result):
         """
         check_choice("name", name, self.names)
         check_choice("method", method, ("profile", "normal"))
-        sure, problem, i, quantile = self._known(), self._solver.problem, self.names.index(name), self._quantile(level)
+        self._known()
+        i = self.names.index(name)
+        low, high = np.multiply(self._interval(i, self._quantile(level), method), self._units[i]).tolist()
+        return low, high
+
+    def _interval(self, i: int, quantile: float, method: str) -> tuple[float, float]:
+        sure, problem, x = self._known(), self._solver.problem, self._x
         error, bounds = sure.standard_errors[i], (problem.lower[i], problem.upper[i])
         if method == "normal":
-            return float(self.values[i] - quantile * error), float(self.values[i] + quantile * error)
-        if error <= 1e-13 * abs(self.values[i]) or bounds[0] == bounds[1]:
-            return float(self.values[i]), float(self.values[i])
+            return x[i] - quantile * error, x[i] + quantile * error
+        if error <= 1e-13 * abs(x[i]) or bounds[0] == bounds[1]:
+            return x[i], x[i]
         assert sure.rise is not None
         unit = 0.5 * (1 if self._is_absolute else self.reduced_chi2)
-        rise, step = quantile**2 * (sure.rise[i] if 0 < error < np.inf else unit), np.zeros(len(self.names))
+        rise, step = quantile**2 * (sure.rise[i] if 0 < error < np.inf else unit), np.zeros(len(x))
         with jax.enable_x64(True), np.errstate(all="ignore"):
             if error < np.inf:
                 step = quantile * np.nan_to_num(sure.determined[i]) / error
             else:  # as if the others were fixed
-                column = problem.objective.function.jacobian(self.values) @ np.eye(1, len(step), i)[0]
-                step[i] = np.nan_to_num(np.sqrt(2 * rise) / np.linalg.norm(column), posinf=0) or 1e-3 * (
-                    abs(self.values[i]) or 1
-                )
+                column = problem.objective.function.jacobian(x) @ np.eye(1, len(x), i)[0]
+                step[i] = np.nan_to_num(np.sqrt(2 * rise) / np.linalg.norm(column), posinf=0) or 1e-3 * (abs(x[i]) or 1)
             low, high = (
-                profile_end(self._solver.refit, self.values, self.value, i, sign * step, rise, bound)
+                profile_end(self._solver.refit, x, self.value, i, sign * step, rise, bound)
                 for sign, bound in zip((-1, 1), bounds, strict=True)
             )
         return low, high

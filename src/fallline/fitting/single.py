@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 from typing import Any
 
 import numpy as np
@@ -23,6 +24,7 @@ __all__ = ["Task", "fit_one", "hosted_fit", "searched"]
 
 _FINISHED = 4  # distinct ends of the search that the default solver finishes and certifies
 _SAME = 1e-4  # values of the search that differ by less than this part belong to the same curve
+_EXTREME = 200  # binary exponent
 _ROUGH_STEPS = 100  # after which a run goes on only if it is the best
 
 
@@ -49,6 +51,18 @@ def hosted_fit(task: Task, residuals: Residuals, start: np.ndarray) -> HostProbl
     constraints = constraints_of(task.constraints, task.model.names)
     found = Statement(residuals, start, constraints=constraints, lower=task.lower, upper=task.upper).on_host()
     return dataclasses.replace(found, given_names=task.model.names)
+
+
+def _solver(task: Task, residuals: Residuals, start: np.ndarray, options: RunOptions) -> tuple[DefaultSolver, Any]:
+    """The solver, and the units of its variables: 1, except for a parameter whose square would be out of range, as the
+    factor in a·exp(k·year) may be.
+    """
+    exponents = np.frexp(start)[1]
+    units = 2.0 ** (exponents * (np.abs(exponents) > _EXTREME) * (not task.constraints))
+    if np.any(units != 1):
+        model, task = residuals.model, dataclasses.replace(task, lower=task.lower / units, upper=task.upper / units)
+        residuals = residuals.replaced(model=lambda p, x: model(p * units, x))
+    return DefaultSolver(hosted_fit(task, residuals, start / units), task.steps, options), units
 
 
 def searched(task: Task, residuals: Residuals, given: np.ndarray) -> list[np.ndarray]:
@@ -86,10 +100,11 @@ def fit_one(task: Task, data: DataSet, progress: bool | str = False) -> Fit:
     residuals, start = data.residuals(task.model), np.where(task.lower < task.upper, task.start, task.lower)
     options, curves = RunOptions(progress=progress), [Curve(task.model, data, residuals, np.arange(len(start)))]
     if not np.isnan(start).any():
-        solver = DefaultSolver(hosted_fit(task, residuals, start), task.steps, options)
-        run = solver.run(start, min(task.steps, _ROUGH_STEPS))
+        solver, units = _solver(task, residuals, start, options)
+        result = functools.partial(Fit, solver, curves=curves, reader=task.reader, units=units)
+        run = solver.run(start / units, min(task.steps, _ROUGH_STEPS))
         is_cut_short = run.status.ending is Ending.STEP_LIMIT and run.steps < task.steps
-        given = None if is_cut_short else Fit(solver, solver.finish(run), curves=curves, reader=task.reader)
+        given = None if is_cut_short else result(solver.finish(run))
         if given and (
             (given.success and not given.warnings) or run.status.ending in (Ending.INTERRUPTED, Ending.STEP_LIMIT)
         ):
@@ -100,7 +115,7 @@ def fit_one(task: Task, data: DataSet, progress: bool | str = False) -> Fit:
             is_as_low = found.success and not (given and given.success) and found.value <= before * (1 + LOWER)
             if is_as_low or found.value < before * (1 - LOWER):
                 return found
-        return given or Fit(solver, solver.finish(run), curves=curves, reader=task.reader)
+        return given or result(solver.finish(run))
     if (found := _from_search(task, residuals, start, options, curves)) is None:
         got = f"{task.model.text!r}, which has no finite value for some points wherever it starts"
         raise InputError("model", got, "one that is defined for all points, or starts p0 at which it is")
@@ -112,8 +127,8 @@ def _from_search(
 ) -> Fit | None:
     if not (groups := searched(task, residuals, given)):
         return None
-    solver = DefaultSolver(hosted_fit(task, residuals, groups[0][0]), task.steps, options)
-    return Fit(solver, *_best(solver, groups), curves=curves, reader=task.reader)
+    solver, units = _solver(task, residuals, groups[0][0], options)
+    return Fit(solver, *_best(solver, [g / units for g in groups]), curves=curves, reader=task.reader, units=units)
 
 
 def _best(solver: DefaultSolver, groups: list[np.ndarray]) -> tuple[Solved, Search]:

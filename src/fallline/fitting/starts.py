@@ -114,7 +114,7 @@ class _Search:
                 units.append(np.eye(len(self.measured))[-1])
                 each = np.array([_draw(self.random, unit, self.measured, count) for unit in units])
                 values = each[self.random.integers(len(each), size=count), np.arange(count)]
-            columns.append(_within(values, self.lower[i], self.upper[i], self.random))
+            columns.append(_within(values, float(self.lower[i]), float(self.upper[i]), self.random))
         return np.stack(columns, axis=1)
 
     def _projected(self, points: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
@@ -208,7 +208,7 @@ def _quickest(problem: Residuals, trials: np.ndarray, random: np.random.Generato
 
     def together(points: np.ndarray) -> np.ndarray:
         found = np.broadcast_to(of_sample(points.T[..., None]), (len(points), len(places)))
-        return np.concatenate([found.real, found.imag], axis=1) if np.iscomplexobj(found) else found
+        return np.concatenate([np.real(found), np.imag(found)], axis=1) if np.iscomplexobj(found) else found
 
     right = one_by_one(problem)(trials[:3])
     right = right[:, np.concatenate([places, len(kept) + places])] if right.shape[1] > len(kept) else right[:, places]

@@ -50,7 +50,8 @@ _FARTHEST = 1e30
 
 def barrier_on_host(problem: HostProblem, x: np.ndarray, watch: Watch) -> np.ndarray:
     """A `Method`."""
-    for attempt in range(_RESTARTS + 1):
+    attempt = 0
+    while True:
         run = _Barrier(Slacked(problem, x), x, watch)
         is_stuck = run.solve()
         x, multipliers = run.end()
@@ -60,6 +61,7 @@ def barrier_on_host(problem: HostProblem, x: np.ndarray, watch: Watch) -> np.nda
             x = problem.inside(x + 1e-2 * np.maximum(np.abs(x), 1) * np.random.default_rng(0).standard_normal(len(x)))
         elif not run.of.is_stale(x, _STALE):
             break
+        attempt += 1
     if not watch.ending:
         x, multipliers = polished(problem, x, multipliers)
         watch(x, *run.of.measures(x, multipliers), done=True)

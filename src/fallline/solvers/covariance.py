@@ -26,6 +26,7 @@ __all__ = ["Uncertainty", "inverse_curvature", "rounded", "uncertainty"]
 
 _MOST_PARAMETERS = 5000  # whose covariance matrix takes 200 MB
 _POOR = 0.2  # how far the rise at one standard error may be from that of a parabola, relative to it
+_ROUNDED = 0.03  # rounding errors relative to the residuals that are worth a warning
 _PROFILED = 12  # up to so many parameters get an interval from the profile
 
 
@@ -50,6 +51,21 @@ class Uncertainty:
     rise: np.ndarray | None = None
     flat: np.ndarray | None = None
     rest: np.ndarray | None = None
+    errors: np.ndarray | None = None  # where their squares may be out of range
+
+    def times(self, units: np.ndarray) -> Uncertainty:
+        """That of the parameters multiplied by positive numbers."""
+        factors, by_name = units[:, None], dict(zip(self.names, units.tolist(), strict=True))
+        with np.errstate(all="ignore"):
+            return dataclasses.replace(
+                self,
+                values=self.values * units,
+                covariance=self.covariance * factors * units,
+                intervals={name: (a * by_name[name], b * by_name[name]) for name, (a, b) in self.intervals.items()},
+                flat=None if self.flat is None else self.flat * units,
+                rest=None if self.rest is None else self.rest * factors * units,
+                errors=self.standard_errors * units,
+            )
 
     @property
     def determined(self) -> np.ndarray:
@@ -59,14 +75,15 @@ class Uncertainty:
     @property
     def standard_errors(self) -> np.ndarray:
         """The roots of the variances, shape `(n,)`."""
-        return np.sqrt(np.diag(self.covariance))
+        return np.sqrt(np.diag(self.covariance)) if self.errors is None else self.errors
 
     @property
     def correlation(self) -> np.ndarray:
         """The covariance in units of the standard errors, shape `(n, n)`."""
         errors = self.standard_errors
-        with np.errstate(invalid="ignore"):
-            return self.covariance / np.outer(errors, errors)
+        with np.errstate(all="ignore"):
+            found = self.covariance / errors / errors[:, None]
+            return np.where(np.eye(len(errors), dtype=bool), errors / errors, found)
 
     def __str__(self) -> str:
         width = max(map(len, self.names))
@@ -147,10 +164,25 @@ def uncertainty(at: ActiveSet, refit: Refit) -> tuple[Uncertainty | None, tuple[
     if n <= MOST_DENSE:
         found = dataclasses.replace(found, intervals=_intervals(at, found, inverse.matrix, refit))
     if not is_open.any():
-        return found, ()
+        return found, _lost_digits(at)
     names = [problem.names[i] for i in places[is_open]]
     known = combinations(names, at.x[places[is_open]], inverse.flat[:, is_open])
     return found, (f"the data do not determine {', '.join(names)}" + f", only {' and '.join(known)}" * bool(known),)
+
+
+def _cancellation(at: ActiveSet) -> float:
+    """About the norm of the rounding errors of the residuals, where large terms of the model cancel."""
+    return 0.0 if at.root is None else at.problem.rounding * float(np.linalg.norm(at.root * at.x[at.free]))
+
+
+def _lost_digits(at: ActiveSet) -> tuple[str, ...]:
+    """A warning if the residuals count beside the data, and rounding errors beside the residuals."""
+    size, errors = np.sqrt(2 * abs(at.value)), _cancellation(at)
+    magnitude = getattr(at.problem.objective, "magnitude", 0)
+    if not (0 < 1e3 * at.problem.rounding * magnitude < errors and errors > _ROUNDED * size > 1e-9 * magnitude):
+        return ()
+    lost = f"rounding errors of the model are about {min(errors / size, 1):.0%} of the residuals"
+    return (f"{lost}: subtract an origin from inputs that are far from 0",)
 
 
 def inverse_curvature(at: ActiveSet, *, is_linear: bool) -> _Inverse | None:
@@ -190,6 +222,7 @@ def _intervals(at: ActiveSet, found: Uncertainty, inverse: np.ndarray, refit: Re
     problem, errors, intervals = at.problem, found.standard_errors, {}
     assert found.rise is not None
     noise = problem.objective.noise(at.x) + problem.rounding * abs(at.value)
+    noise += _cancellation(at) * (_cancellation(at) + np.sqrt(2 * abs(at.value) / ((found.freedom or 0) + at.k)))
     here = at.lagrangian(at.x)
     for k, i in enumerate(np.flatnonzero(at.free).tolist()):
         rise = float(found.rise[i])

@@ -103,12 +103,12 @@ class Watch:
         self.rules = check_rules(options.stop, None, self.names, problem.lower_bound, "the problem")
         self.memories = [rule.init() for rule in self.rules]
         self.step, self.ending, self.test = -1, Ending.RUNNING, OWN_TEST
-        self.x, self.rows = np.zeros(0), list[tuple[float, ...]]()
+        self.x, self.rows = np.zeros(0), list[tuple[Any, ...]]()
         self.began = self.shown = time.perf_counter()
         self.interrupted: Callable[[], bool] = lambda: False
         self.bar = Bar("minimize", steps, options.progress)
 
-    def __call__(self, x: np.ndarray, *measures: float, done: Any = False) -> bool:
+    def __call__(self, x: np.ndarray, *measures: float | np.floating, done: Any = False) -> bool:
         self.step, self.x = self.step + 1, x
         self.rows.append(measures)
         stops = bool(self.step and self.each_step and self.each_step(x.copy(), float(measures[0])))

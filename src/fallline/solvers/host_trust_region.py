@@ -42,9 +42,9 @@ def trust_region_on_host(problem: HostProblem, x: np.ndarray, watch: Watch) -> N
     box = Box(problem.lower, problem.upper) if problem.is_bounded else Box()
     is_cheaper = type(objective) is Scalar and isinstance(objective.function, Numerical) and len(x) > 2
     if is_cheaper and objective.function.is_approximate:
-        x = _quasi_newton(problem, box, x, watch)
-        if x is None:
+        if (end := _quasi_newton(problem, box, x, watch)) is None:
             return
+        x = end
     value, gradient = oracle.first_order(x, np.inf)
     norm = np.linalg.norm(box.free_part(x, gradient))
     if watch.step < 0 and watch(x, value, norm):
@@ -109,6 +109,7 @@ def _by_factors(oracle: _Host, box: Box, now: Iterate) -> tuple[Any, Trial]:
         model = _factorized(oracle, box, now)
         if n <= MOST_DENSE and not model.is_convex:
             return spectral_step(oracle, box, now)[:2]
+    assert isinstance(model, _Factorized)
     steepest = np.linalg.norm(model.slopes)
     radius = first_radius(oracle, now, model.scale, steepest)
     if not now.radius > 0 and model.is_convex and not oracle.is_squares:
@@ -172,8 +173,8 @@ class _Factorized:
     def gain(self, slopes: np.ndarray) -> np.float64:
         """The decrease of Newton's step for these slopes; with negative curvature, that of a gradient step."""
         if slopes is self.slopes:
-            return -slopes @ self.newton / 2
-        return slopes @ (self.unshifted.solve(slopes) if self.is_convex else slopes) / 2
+            return np.float64(-slopes @ self.newton / 2)
+        return np.float64(slopes @ (self.unshifted.solve(slopes) if self.is_convex else slopes) / 2)
 
     def decrease(self, moves: np.ndarray) -> Any:
         """How much lower the model is after a step, or after each row of steps."""
@@ -216,7 +217,7 @@ class _Factorized:
     def _next(self, factor: Factor, shift: float, move: np.ndarray, radius: float) -> float:
         """Newton's method for 1/‖s(μ)‖ = 1/Δ."""
         square = move @ move
-        return shift + square / (move @ factor.solve(move)) * (np.sqrt(square) / radius - 1)
+        return float(shift + square / (move @ factor.solve(move)) * (np.sqrt(square) / radius - 1))
 
     def _to_boundary(self, factor: Factor, move: np.ndarray, radius: float) -> np.ndarray:
         """The "hard case": the step is lengthened along the least curvature, which inverse iteration finds."""
@@ -254,7 +255,7 @@ def _equilibrating(product: Callable[[np.ndarray], np.ndarray], scale: np.ndarra
 # ---- without second derivatives ----------------------------------------------------------------------
 
 
-def _quasi_newton(problem: HostProblem, box: Box, x: np.ndarray, watch: Watch) -> Any:
+def _quasi_newton(problem: HostProblem, box: Box, x: np.ndarray, watch: Watch) -> np.ndarray | None:
     """The point where SciPy's BFGS or L-BFGS-B ends; None if the watch has ended the run."""
     from scipy.optimize import Bounds, OptimizeResult, minimize
 

@@ -157,7 +157,7 @@ def _holds_float32(checkpoint: Checkpoint | str | Path | None) -> bool:
     if checkpoint is not None:
         with contextlib.suppress(CheckpointError, InputError):
             saved = jax.tree.leaves(read_checkpoint(checkpoint).x)
-            return any(np.asarray(a).dtype in (np.float32, np.complex64) for a in saved)
+            return any(np.asarray(a).dtype.name in ("float32", "complex64") for a in saved)
     return False
 
 

@@ -157,8 +157,8 @@ def advance(oracle: Oracle, box: Box, now: Iterate, model: Any, trial: Trial) ->
     ratio = select(accepted, ratio, -xp.ones_like(ratio))
     radius = next_radius(trial.radius, trial.length, trial.on_boundary, ratio, trial.slope, value - now.value)
     done = ((trial.gain <= eps * size) & trial.is_convex) | (exhausted & ~accepted)
-    there = select(accepted, (point, value, gradient), now[:3])
-    return Iterate(*there, model, radius, accepted, now.first_value, now.first_gradient, done)
+    point, value, gradient = select(accepted, (point, value, gradient), now[:3])
+    return Iterate(point, value, gradient, model, radius, accepted, now.first_value, now.first_gradient, done)
 
 
 def first_radius(oracle: Oracle, now: Iterate, scale: Array, slope: Array) -> Array:
@@ -279,7 +279,7 @@ def _newton_model(oracle: Oracle, now: Iterate, free: Any, scale: Array | None =
         rows, gradient = xp.where(xp.outer(free, free), rows, 0), xp.where(free, gradient, 0)
     rows = xp.where(xp.isfinite(rows), rows, 0)  # so are those of a root where it leaves its bound
     scale = newton_scale(xp.diagonal(rows), now.x, gradient, eps) if scale is None else scale
-    scaled = rows / scale / scale[:, None]
+    scaled = rows / scale / xp.expand_dims(scale, 1)
     if free is not True:  # it is on its own, with slope 0
         scaled = scaled + xp.diag(xp.where(free, 0, xp.ones_like(scale)))
     eigenvalues, vectors = xp.linalg.eigh((scaled + scaled.T) / 2)

@@ -129,7 +129,7 @@ def _problem(
         raise InputError("x0", "a point where the residuals are not finite", "one where they are")
 
     def jacobian(x: np.ndarray) -> Any:
-        found = jac(x)
+        found: Any = jac(x)
         shape = found.shape if hasattr(found, "shape") and len(found.shape) == 2 else np.atleast_2d(found).shape
         if shape != (first.size, n):
             raise InputError("jac", f"a function returning shape {shape}", f"shape {(first.size, n)}")
@@ -278,10 +278,8 @@ def _data(
             "nan_policy", repr(nan_policy), f"another: nan_policy must be one of {{None, 'raise', 'omit'}}. {why}"
         )
     is_array = isinstance(xdata, list | tuple | np.ndarray) or getattr(xdata, "ndim", 0) == 1
-    x, y = (
-        np.asarray(xdata, float) if is_array else xdata,
-        np.asarray(ydata, complex if np.iscomplexobj(ydata) else float),
-    )
+    x: Any = np.asarray(xdata, float) if is_array else xdata
+    y = np.asarray(ydata, complex if np.iscomplexobj(ydata) else float)
     if not y.size:
         raise InputError("ydata", "no numbers", "some: `ydata` must not be empty!")
     sigma = None if sigma is None else np.asarray(sigma, float)
@@ -318,6 +316,6 @@ def _covariance(problem: HostProblem, solved: Solved, count: int, absolute_sigma
     if inverse is None or (count <= at.k and not absolute_sigma):
         return covariance + np.inf
     inside = dense(inverse.matrix) * (1 if absolute_sigma else 2 * solved.run.value / (count - at.k))
-    is_open = inverse.flat.any(axis=0)
-    covariance[np.ix_(at.free, at.free)] = np.where(is_open | is_open[:, None], np.inf, inside)
+    is_open = np.any(inverse.flat, axis=0)
+    covariance[np.ix_(at.free, at.free)] = np.where(np.logical_or.outer(is_open, is_open), np.inf, inside)
     return covariance

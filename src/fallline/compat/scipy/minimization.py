@@ -31,8 +31,8 @@ __all__ = ["DIFFERENCES", "functions_of", "method", "minimize"]
 DIFFERENCES = ("2-point", "3-point", "cs")
 
 _WITHOUT_DERIVATIVES = ("nelder-mead", "powell", "cobyla", "cobyqa")
-_METHODS = (*_WITHOUT_DERIVATIVES, "cg", "bfgs", "newton-cg", "l-bfgs-b", "tnc", "slsqp", "trust-constr", "dogleg")
-_METHODS += ("trust-ncg", "trust-exact", "trust-krylov")
+_TRUST_REGIONS = ("trust-constr", "dogleg", "trust-ncg", "trust-exact", "trust-krylov")
+_METHODS = (*_WITHOUT_DERIVATIVES, "cg", "bfgs", "newton-cg", "l-bfgs-b", "tnc", "slsqp", *_TRUST_REGIONS)
 # The options of SciPy's methods, which tune their algorithms and end them sooner than this one does.
 _TUNING = """accuracy adaptive barrier_tol c1 c2 catol direc eps eta f_target factorization_method fatol feasibility_tol
     final_tr_radius finite_diff_rel_step ftol gtol hess_inv0 inexact initial_barrier_parameter initial_barrier_tolerance
@@ -40,7 +40,7 @@ _TUNING = """accuracy adaptive barrier_tol c1 c2 catol direc eps eta f_target fa
     maxls mesg_num minfev norm offset rescale rhobeg scale sparse_jacobian stepmx subproblem_maxiter verbose workers
     xatol xrtol xtol"""
 # SciPy's `status` for a success, the step limit, a callback that ends the run, and infeasible constraints.
-_ENDINGS = (Ending.CONVERGED, Ending.STEP_LIMIT, Ending.INTERRUPTED, Ending.INFEASIBLE)
+_ENDINGS: tuple[Ending, ...] = (Ending.CONVERGED, Ending.STEP_LIMIT, Ending.INTERRUPTED, Ending.INFEASIBLE)
 _STATUS = {"slsqp": (0, 9, 99, 4), "trust-constr": (1, 0, 3, 4), "": (0, 1, 99, 4)}
 
 
@@ -243,7 +243,7 @@ def _derivatives(problem: HostProblem, solved: Solved) -> dict[str, Any]:
     """The fields of SciPy's results that describe the end: those of BFGS, or those of SLSQP and trust-constr."""
     (x, measures, _, _, multipliers, _), rows, at = solved.run, problem.constraints, solved.model
     found: dict[str, Any] = {"jac": problem.objective.gradient(x)}
-    found["optimality"] = float(measures.get("stationarity", measures.get("gradient_norm")))
+    found["optimality"] = float(measures["gradient_norm" if rows is None else "stationarity"])
     if rows is None or multipliers is None:
         if at is not None and at.is_finite and len(x) <= MOST_DENSE:
             found["hess_inv"] = np.zeros((len(x), len(x)))

@@ -84,17 +84,7 @@ def robust_loss(name: str, scale: float) -> Loss | None:
 
 
 def _squares(problem: Residuals, function: Function) -> Squares:
-    return Squares(function, robust_loss(problem.loss, float(problem.loss_scale)), _magnitude(problem))
-
-
-def _magnitude(problem: Residuals) -> float:
-    """The norm of the targets in the units of the residuals."""
-    if problem.targets is None:
-        return 0.0
-    targets = np.ravel(np.asarray(problem.targets) / (1 if problem.sigma is None else np.asarray(problem.sigma)))
-    if problem.whitener is not None:
-        targets = np.abs(problem.whitener) @ np.abs(targets if problem.kept is None else targets[problem.kept])
-    return float(np.sqrt(targets.sum()) if problem.loss == "poisson" else np.linalg.norm(targets))
+    return Squares(function, robust_loss(problem.loss, float(problem.loss_scale)), problem.magnitude)
 
 
 # ---- functions of JAX --------------------------------------------------------------------------------
@@ -135,7 +125,7 @@ def _compiled(
     if isinstance(declared, Residuals) and isinstance(bound, Residuals):
         padded, kept = _with_padding(declared, bound, x, rebuild), _count(bound)
         size = kept if padded is bound else _count(padded)
-        function = Compiled(_residuals, padded, x, size, lower, upper, kept=kept, magnitude=_magnitude(bound))
+        function = Compiled(_residuals, padded, x, size, lower, upper, kept=kept, magnitude=bound.magnitude)
         objective = _squares(bound, function)
     elif isinstance(bound, LeastSquares) and type(bound).weights is LeastSquares.weights:
         size = jax.eval_shape(bound.residuals, x).size
@@ -199,7 +189,7 @@ def real_vector(found: Any) -> np.ndarray:
     if isinstance(found, np.ndarray) and found.dtype.kind == "f":
         return found.ravel()
     arrays = [np.asarray(leaf) for leaf in jax.tree.leaves(found)]
-    parts = [part.ravel() for a in arrays for part in ((a.real, a.imag) if np.iscomplexobj(a) else (a,))]
+    parts = [part.ravel() for a in arrays for part in ((np.real(a), np.imag(a)) if np.iscomplexobj(a) else (a,))]
     return np.concatenate(parts).astype(np.float64, casting="same_kind")
 
 
@@ -243,7 +233,7 @@ def _numerical(
                 lambda flat, misfit=misfit: real_vector(misfit(point(flat))),
                 lower,
                 upper,
-                magnitude=_magnitude(variant),
+                magnitude=variant.magnitude,
             )
             return _squares(variant, function), lambda _: None
     got = f"{problem.label}, which fails at x0 with {in_one_line(errors[0])}"

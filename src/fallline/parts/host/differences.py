@@ -141,7 +141,7 @@ class Numerical(Function):
             self.noise(x)
         noise = max(self._noise, _EPS * (float(np.linalg.norm(here)) + self.magnitude), np.finfo(float).tiny)
         columns = np.zeros((len(x), len(here)))
-        for i in np.flatnonzero(self.lower < self.upper):
+        for i in np.flatnonzero(self.lower < self.upper).tolist():
             columns[i], self.steps[i], self._errors[i] = self._column(self.probe, x, here, i, noise, self.is_scalar)
         return columns.T
 
@@ -272,7 +272,7 @@ class Numerical(Function):
 
         here, rows = weights @ self.jacobian(x), np.zeros((len(x), len(x)))
         noise = max(_EPS * float(np.linalg.norm(here)), np.finfo(float).tiny)
-        for i in np.flatnonzero(self.lower < self.upper):
+        for i in np.flatnonzero(self.lower < self.upper).tolist():
             if stretch == 1:
                 rows[i], self.steps[i], _ = self._column(gradient, x, here, i, noise, False)
             else:

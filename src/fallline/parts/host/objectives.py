@@ -212,4 +212,4 @@ def _triangle(jacobian: Matrix, r: np.ndarray) -> np.ndarray:
     system[:m, :n], system[:m, n] = jacobian, r
     if not np.isfinite(system.sum()):  # as the derivative of a root at a bound; such a variable is held there
         system[:, ~np.isfinite(system).all(axis=0)] = 0
-    return np.linalg.qr(system, mode="r")[:n]
+    return np.asarray(np.linalg.qr(system, mode="r"))[:n]
