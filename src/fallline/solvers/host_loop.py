@@ -24,6 +24,7 @@ from ..parts.host.problem import HostProblem
 
 __all__ = ["HostState", "Method", "Run", "RunOptions", "Watch", "measures_of", "run_on_host"]
 
+_LONG = 10.0  # seconds after which it matters whether Ctrl-C can end a run
 _PRICES = {**COST, "tangent": 1.0, "constraint": 1.0}
 
 
@@ -144,6 +145,8 @@ class Watch:
         """Show the progress if it is time; whether the callback then ends the run."""
         if not self.step or time.perf_counter() - self.shown < pacing.CHUNK_SECONDS:
             return False
+        if time.perf_counter() - self.began > _LONG:
+            warn_if_uninterruptible()
         self.shown, problem, x = time.perf_counter(), self.problem, self.x
         measures = {name: float(a) for name, a in self.measures.items()}
         self.bar.update(self.step, in_words(measures))
@@ -178,7 +181,6 @@ def run_on_host(
 ) -> Run:
     """One run of a method with this name. Far trial points may overflow, which is no reason to warn."""
     watch = Watch(problem, steps, options, each_step)
-    warn_if_uninterruptible()
     with interruptible() as watch.interrupted, closing(watch.bar), np.errstate(all="ignore"):
         multipliers = method(problem, x, watch)
     every, table = options.every or 1, np.array(watch.rows, problem.dtype)
