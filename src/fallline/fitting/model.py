@@ -62,9 +62,10 @@ def of_function(function: Any, p0: Any) -> Model:
     named = [p for p in listed if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
     star = next((p.name for p in listed if p.kind is p.VAR_POSITIONAL), None)
     keys = list(dict(p0)) if isinstance(p0, Mapping) or hasattr(p0, "to_dict") else None
-    if p0 is not None and keys is None and np.iterable(p0):
-        named = named[: len(p0)] + [p for p in named[len(p0) :] if p.default is p.empty]
-        more = [f"{star}[{i}]" for i in range(len(p0) - len(named))] if star else []
+    if keys is None and np.iterable(p0):
+        count = len(list(p0))
+        named = named[:count] + [p for p in named[count:] if p.default is p.empty]
+        more = [f"{star}[{i}]" for i in range(count - len(named))] if star else []
     else:
         is_start = [p.default is p.empty or type(p.default) is float or p.name in (keys or ()) for p in named]
         named = [p for p, starts in zip(named, is_start, strict=True) if starts]
