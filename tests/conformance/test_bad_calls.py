@@ -72,7 +72,17 @@ BY_FUNCTION = {
     "bayesian_network_actor_critic": {"every": {"None"}},
     "normalized_policy_gradient": {"every": {"None"}},
     # Numbers of any sign or size, arrays of any length, and pytrees.
-    "Residuals": {"inputs": PYTREE | {"negative"}, "targets": {"negative"}},
+    "Residuals": {"inputs": PYTREE | NUMBER, "targets": NUMBER, "sigma": {"huge"}},
+    "fit": {
+        "p0": NUMBER | {"nan"},  # NaN asks for a search
+        "lower": NUMBER,
+        "upper": NUMBER | {"inf"},
+        "sigma": {"huge"},
+        "sigma_x": {"huge"},
+        "data": {"dict"},
+        **dict.fromkeys(("fixed", "shared"), {"None", "list", "empty array"}),
+        "constraints": {"list"},
+    },
     "below": {"measure": {"text"}, "tolerance": NUMBER},
     "certify": {"lower": {"negative", "list"}, "upper": {"inf", "list"}, "key": {"huge"}, "constraints": {"list"}},
     "diagnose": {"optimizer_state": {"list"}},

@@ -125,6 +125,8 @@ def read(
     model: Any, x: Any, y: Any, p0: Any, data: Any, errors: tuple[Any, Any], by: Any, declared: Collection[str]
 ) -> tuple[Model, DataSet, Reader]:
     """The model and all data. `errors` are `sigma` and `sigma_x`; `declared` are names known to be parameters."""
+    if data is not None:
+        _names(data)
     if isinstance(model, str | Formula):
         if data is None:
             if x is None or y is None:
@@ -142,7 +144,7 @@ def read(
     else:
         if x is None or y is None:
             raise InputError("x" if x is None else "y", None, "an array, or the name of a column together with data=")
-        names = [x] if isinstance(x, str) else x if isinstance(x, list | tuple) and isinstance(x[0], str) else ()
+        names = [x] if isinstance(x, str) else x if isinstance(x, list | tuple) and x and isinstance(x[0], str) else ()
         found, reader = of_function(model, p0), Reader(tuple(names))
         x = {name: _column("x", name, data) for name in names} or x
     x_label = reader.columns[0] if reader.columns else getattr(x, "name", None)
@@ -175,7 +177,8 @@ def groups_of(by: Any, data: Any, count: int) -> tuple[list[Any], list[np.ndarra
     import pandas as pd
 
     is_several = isinstance(by, list | tuple) and data is not None and len(by) != count
-    columns = [np.asarray(_column("by", one, data)) for one in (by if is_several else [by])]
+    columns = [_column("by", one, data) for one in (by if is_several else [by])]
+    columns = [np.asarray(column, object if isinstance(column, list | tuple) else None) for column in columns]
     if any(column.shape != (count,) for column in columns):
         raise InputError("by", f"shape {columns[0].shape}", f"a label for each of the {count} points")
     index = pd.MultiIndex.from_arrays(columns) if is_several else pd.Index(columns[0])

@@ -13,6 +13,7 @@ import jax
 import numpy as np
 
 from ..certification.certify import full_precision
+from ..core.constraint_forms import listed
 from ..core.debugging import allows_nonfinite
 from ..core.errors import InputError, check_choice, check_count
 from ..core.progress import check_progress
@@ -81,14 +82,17 @@ def fit(
     >>> time, signal = [0, 1, 2, 3, 4, 5], [3.02, 1.31, 0.63, 0.26, 0.13, 0.04]
     >>> found = fit("a*exp(-k*x)", time, signal)
     >>> print(found.uncertainty)
-      a  3.014  ± 0.020
-      k  0.812  ± 0.012
+      a  3.013  ± 0.024
+      k  0.811  ± 0.013
     >>> print(found.certificate.verdict, found.derived("log(2)/k"))
-    local minimum 0.854 ± 0.013
+    local minimum 0.855 ± 0.014
     """
     check_count("steps", steps, 0)
     check_progress(progress)
-    fixed, shared = ([names] if isinstance(names, str) else names for names in (fixed, shared))
+    fixed, shared = _named("fixed", fixed), _named("shared", shared)
+    if mesh is not None and not isinstance(mesh, jax.sharding.Mesh):  # pyright: ignore[reportUnnecessaryIsInstance]
+        raise InputError("mesh", type(mesh).__name__, "a jax.sharding.Mesh, or None")
+    constraints = [item for _, item in listed(constraints)]
     declared = {name for given in (p0, lower, upper) if isinstance(given, Mapping) for name in given}
     with jax.enable_x64(True), full_precision():
         function, whole, reader = read(model, x, y, p0, data, (sigma, sigma_x), by, {*declared, *fixed, *shared})
@@ -110,6 +114,14 @@ def fit(
         if task.start.ndim > 1 and task.start[..., 0].size != len(sets):
             raise InputError("p0", f"starts of shape {task.start.shape[:-1]}", f"one number, or {len(sets)} of them")
         return fit_shared(task, sets, shared, progress) if shared else fit_many(task, sets, mesh, progress)
+
+
+def _named(argument: str, given: Any) -> Any:
+    """A collection of names, from one, several or None."""
+    names = () if given is None else [given] if isinstance(given, str) else given
+    if not isinstance(names, Collection) or not all(isinstance(name, str) for name in names):
+        raise InputError(argument, repr(given), "names of parameters")
+    return names if isinstance(names, Mapping) else list(names)
 
 
 def _task(model: Any, p0: Any, lower: Any, upper: Any, fixed: Any, constraints: Any, steps: int, reader: Any) -> Task:

@@ -42,7 +42,7 @@ class Model:
             for name in (given := dict(given)):
                 check_choice(argument, name, self.names)
             given = [given.get(name) for name in self.names]
-        elif given is None or np.ndim(given) == 0:
+        elif not np.iterable(given):
             given = [given] * len(self.names)
         try:
             columns = np.broadcast_arrays(*(np.asarray(missing if a is None else a, float) for a in given))
