@@ -23,7 +23,16 @@ SUITES = {
     "SLSQP": "test_slsqp.py",
     "trust-constr": "test_minimize_constrained.py",
 }
-EXCLUDED = {}
+EXCLUDED = {
+    "expect an error for what one algorithm cannot do": (
+        r"not_supported|TestLM.test_(loss|callback_with_lm)|tolerances|tr_solver|wrong_parameters|linear_operator"
+        r"|x_scale_jac_scale|test_raise_exception|too_many_constraints|TestCurveFit.test_bounds$"
+    ),
+    "expect an error for a start outside the bounds": r"test_infeasible$|gh20155",
+    "expect one algorithm's iterates, counts or failure": (
+        r"test_nfev$|TestLM.test_full_result|solver_selection|(TRF|Dogbox).test_options$|gh4555b|issue_18882"
+    ),
+}
 
 
 class Recorder:

@@ -20,7 +20,6 @@ import fallline as fl
 from benchmarks.solvers.cutest_problems import named
 from benchmarks.timing import report
 from fallline.constrained import Constrained, exact_augmented_lagrangian
-from fallline.solvers.equality_constraints import Equations
 
 NAMES = """HS6 BT5 BT9 HS28 BT10 HIMMELBA BT12 HS40 BT3 BT6 BT11 HS7 HS51 SINVALNE BOOTH HS52 HS47 HS48 HS50 HS77
 TRIGON1NE HS78 HS56 HELIXNE HS42 HS79 ORTHREGB GOTTFR HIMMELBE DENSCHNCNE DENSCHNFNE HIMMELBC INTEQNE BT2"""
@@ -73,7 +72,7 @@ def main() -> None:
     jax.config.update("jax_enable_x64", True)
     jax.config.update("jax_disable_most_optimizations", True)  # steps count here, not seconds
     solvers = {
-        "fallline's default": Equations(falls_back=True),
+        "fallline's default": None,
         "exact_augmented_lagrangian": exact_augmented_lagrangian(),
     }
     peers = {"IPOPT": with_ipopt} if importlib.util.find_spec("casadi") else {}

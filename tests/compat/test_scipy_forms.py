@@ -163,3 +163,13 @@ def test_minimize_has_the_inverse_hessian_and_passes_errors_on():
         fs.minimize(lambda x: {}["tank"], [0.0])
     with pytest.warns(so.OptimizeWarning, match="Unknown solver options: max_iter"):
         fs.minimize(bowl, [0.0], options={"max_iter": 3})
+
+
+def test_a_bound_with_a_vanishing_multiplier_does_not_hide_a_saddle():
+    def hyperbola(x, low, high, center, offset, c):  # c enters by its square
+        return offset + (high - low) / 2 * (x - center) + (high + low) / 2 * np.sqrt((x - center) ** 2 + c**2 / 4)
+
+    x, truth = np.array([-32, -16, -8, 4, 4, 8, 16, 32]), [-2, 0.4, -1, -5, 9.5]
+    bounds = [-3, 0, -2, -10, 0], [0, 3, 3, 0, 10]
+    found, _ = fs.curve_fit(hyperbola, x, hyperbola(x, *truth), [-2.5 / 3, 4 / 3, 1, -4, 0.5], bounds=bounds)
+    np.testing.assert_allclose(found, truth, rtol=1e-6)

@@ -48,7 +48,7 @@ def relative_gaps(excess: np.ndarray, jacobian: Matrix, x: np.ndarray) -> np.nda
 
 
 class ActiveSet:
-    """The model at `x`. An inequality is active where its multiplier is not 0. Unless it `holds`, bounds are not.
+    """The model at `x`. An inequality is active where its multiplier is not 0. Bounds are only where it `holds`.
 
     `free` marks the variables that no bound holds, and `active` the constraints; `force` is the gradient of the
     Lagrangian. `hessian`, `jacobian`, `slopes` and `violation` are in the model's coordinates, from which `lifted`
@@ -56,7 +56,7 @@ class ActiveSet:
     """
 
     def __init__(
-        self, problem: HostProblem, x: np.ndarray, multipliers: np.ndarray | None = None, *, holds: bool = True
+        self, problem: HostProblem, x: np.ndarray, multipliers: np.ndarray | None = None, *, holds: Any = True
     ):
         self.problem, self.x, rows = problem, x, problem.constraints
         self.value, self.force = problem.objective.first_order(x)

@@ -28,7 +28,24 @@ _RISES = (1.0, 1e3, 1e6, 1e9, 1e12)  # that are tried, relative to the least one
 
 
 def certify_by_factors(at: ActiveSet) -> Certificate:
-    """What kind of point the model belongs to."""
+    """What kind of point the model belongs to.
+
+    A bound whose multiplier is negligible may hide negative curvature, so a way down is also sought without it.
+    """
+    found, problem = _certificate(at), at.problem
+    pushed = ~at.free & (problem.lower < problem.upper)
+    if not (found.is_minimum and pushed.any()):
+        return found
+    with np.errstate(all="ignore"):
+        slopes = np.abs(at.force) - 10 * problem.objective.gradient_error(at.x)
+        is_weak = pushed & (slopes * np.maximum(np.abs(at.x), 1) <= found.tolerance * abs(at.value))
+        if not is_weak.any():
+            return found
+        released = _certificate(ActiveSet(problem, at.x, at.multipliers, holds=~is_weak))
+    return found if released.step is None else released
+
+
+def _certificate(at: ActiveSet) -> Certificate:
     clock, problem = time.perf_counter(), at.problem
     before, tolerance = problem.objective.calls.copy(), max(1e-6, 1e3 * problem.rounding)
     facts: dict[str, Any] = {"value": at.value, "lower_bound": problem.lower_bound, "multipliers": _multipliers(at)}
@@ -86,7 +103,10 @@ class _Judge:
             is_vertex = bool(at.m) and np.linalg.norm(at.jacobian @ v) > 1e-4  # no direction is left
             for lower in [1.0] if is_vertex else [least / 2, least / 50]:
                 if lower > 2 * at.error and at.factor(-lower) is not None:
-                    return self._convex(factor, None if is_vertex else v, lower - at.error)
+                    found = self._convex(factor, None if is_vertex else v, lower - at.error)
+                    # Inexact multipliers give a direction that is flat along the constraints a trace of curvature.
+                    if not (at.m and lower < _FLAT**2 and found[0] is Verdict.NOT_STATIONARY):
+                        return found
         if at.error > 0.1:
             reason = "second differences do not agree: a kink at this point, or a function too inexact for them"
             return Verdict.INCONCLUSIVE, reason

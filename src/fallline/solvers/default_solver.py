@@ -220,6 +220,8 @@ class DefaultSolver:
         # In the coordinates that whiten a fit, a slope shows that the Hessian loses in its flat directions.
         is_sloped = first is not None and first.verdict is Verdict.NOT_STATIONARY and model and model.basis is not None
         is_flat = general.verdict is Verdict.SECOND_ORDER_STATIONARY and general.step is None
+        if first is not None and first.step is not None and general.is_minimum:  # a lower point was measured
+            return Solved(run, first, model)
         direction = None if general.direction is None else jax.tree.map(np.asarray, general.direction)
         return Solved(run, first if is_sloped and is_flat else dataclasses.replace(general, direction=direction), model)
 

@@ -106,7 +106,7 @@ class Callback:
             if not (self.takes_result or self.takes_both):
                 self.callback(x)
                 return False
-            result = OptimizeResult(x=x, nit=self.steps, **self.fields(x, value))
+            result = OptimizeResult(x=x, nit=self.steps, niter=self.steps, **self.fields(x, value))
             answer = self.callback(intermediate_result=result) if self.takes_result else self.callback(x, result)
         except StopIteration:
             return True

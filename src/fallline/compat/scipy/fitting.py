@@ -21,7 +21,7 @@ from ...parts.host.constraints import as_matrix
 from ...parts.host.conversion import real_vector, robust_loss
 from ...parts.host.differences import Numerical
 from ...parts.host.functions import MOST_DENSE
-from ...parts.host.matrices import dense
+from ...parts.host.matrices import dense, scaled
 from ...parts.host.objectives import Loss, Squares
 from ...parts.host.problem import HostProblem
 from ...solvers.covariance import inverse_curvature
@@ -163,7 +163,10 @@ def _solved(problem: HostProblem, max_nfev: int | None, callback: Any) -> tuple[
     solved = solver.solve(problem.like)
     x, steps = solved.run.x, solved.run.steps
     with np.errstate(all="ignore"):
-        gradient, jacobian = objective.gradient(x), objective.weighted(x)[0]
+        gradient, jacobian = objective.gradient(x), objective.function.jacobian(x)
+        if objective.loss is not None:  # so that JᵀJ is the Gauss-Newton Hessian
+            _, first, second = objective.loss(z := objective.function.values(x) ** 2)
+            jacobian = scaled(jacobian, np.sqrt(np.maximum(first + 2 * second * z, np.finfo(float).eps)))
     active = (x >= problem.upper).astype(int) - (x <= problem.lower)
     codes = {Ending.CONVERGED: 1, Ending.STEP_LIMIT: 0, Ending.INTERRUPTED: -2}
     result = OptimizeResult(x=x, cost=solved.run.value, fun=objective.function.values(x), jac=jacobian, grad=gradient)

@@ -39,9 +39,9 @@ _TUNING = """accuracy adaptive barrier_tol c1 c2 catol direc eps eta f_target fa
     initial_constr_penalty initial_simplex initial_tr_radius initial_trust_radius iprint max_trust_radius maxCGit maxcor
     maxls mesg_num minfev norm offset rescale rhobeg scale sparse_jacobian stepmx subproblem_maxiter verbose workers
     xatol xrtol xtol"""
-# SciPy's `status` for a success, the step limit, a callback that ends the run, and infeasible constraints.
+# SciPy's `status` for a success, the step limit, a callback that ends the run, infeasibility, and any other end.
 _ENDINGS: tuple[Ending, ...] = (Ending.CONVERGED, Ending.STEP_LIMIT, Ending.INTERRUPTED, Ending.INFEASIBLE)
-_STATUS = {"slsqp": (0, 9, 99, 4), "trust-constr": (1, 0, 3, 4), "": (0, 1, 99, 4)}
+_STATUS = {"slsqp": (0, 9, 99, 4, 8), "trust-constr": (1, 0, 3, 4, 4), "": (0, 1, 99, 4, 2)}
 
 
 def minimize(
@@ -93,13 +93,11 @@ def minimize(
         if error.__cause__ is not None:  # SciPy passes on the error of a function
             raise error.__cause__ from None
         raise
-    result.status = dict(zip(_ENDINGS, _STATUS.get(name, _STATUS[""]), strict=True)).get(
-        ending, 2 + 6 * (name == "slsqp")
-    )
+    result.status = _STATUS.get(name, _STATUS[""])[_ENDINGS.index(ending) if ending in _ENDINGS else -1]
     if result.status == 99:
         result.message = f"`callback` raised `StopIteration`. {result.message}"
     if name == "trust-constr":
-        result.grad, result.jac = result.jac, result.pop("constr_jac", [])
+        result.grad, result.jac, result.niter = result.jac, result.pop("constr_jac", []), result.nit
     return result
 
 
