@@ -1,5 +1,5 @@
-"""Claims: each method's headline statement as an experiment, one module a method, mirrored by room.
+"""Claims: statements of each method's paper as experiments, in one module per method.
 
-Thresholds were fixed after a prototype in NumPy and before the first run of the code;
-a module says where it was not so.
+Most thresholds are regression baselines, not the papers' figures; `Claim.tolerance` says which. The catalog gives each
+claim a role, and `labels.py` derives the label of a method from its headline claims.
 """

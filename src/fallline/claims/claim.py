@@ -1,8 +1,7 @@
 """What a claim is, and how it is judged.
 
-A claim is a paper's headline statement made executable: an instance that meets the theorem's
-hypotheses, a measurement, a verdict with thresholds that were fixed before the run, and a negative
-control, which differs from the method by one named line or hypothesis and must fail the same verdict.
+A claim is a statement made executable: an instance that meets the theorem's hypotheses, a measurement, thresholds,
+and a negative control, which differs from the method by one named line or hypothesis and must miss a threshold.
 """
 
 from __future__ import annotations
@@ -17,6 +16,7 @@ from typing import Any
 import jax
 
 from ..core.errors import check_choice
+from .effects import Effects
 
 __all__ = [
     "KINDS", "Built", "Check", "Checks", "Claim", "Finding", "Measured", "Scale", "Track", "Verdict", "all_of", "run",
@@ -29,7 +29,7 @@ Track = Callable[[Iterable[Any], str], Iterable[Any]]
 
 
 class Scale(enum.StrEnum):
-    """How large the experiment is: about 10 s for CI; the card's on two cores, at most 5 minutes; larger hardware."""
+    """How large the experiment is: about 10 s for CI; at most 5 minutes on two cores; larger hardware."""
 
     SMOKE = "smoke"
     SMALL = "small"
@@ -37,7 +37,7 @@ class Scale(enum.StrEnum):
 
 
 class Verdict(enum.StrEnum):
-    """Only the first is green."""
+    """Whether all thresholds of a claim are met. What that says about the paper is a `Label` (`labels.py`)."""
 
     REPRODUCED = "reproduced"
     NOT_REPRODUCED = "not reproduced"
@@ -107,6 +107,8 @@ class Claim:
     - `draw`: `(numbers, *axes) -> None`, a picture on `panels` Matplotlib axes, from the evidence alone.
     - `precision`: bits of a real number.
     - `finding`: where the claim did not reproduce, what we found instead, with its figures.
+    - `effects`: `(numbers, seeds) -> effects`, for a comparison. Their confidence intervals decide the claim's outcome,
+      and its thresholds are then only regression baselines.
     """
 
     name: str
@@ -126,6 +128,7 @@ class Claim:
     panels: int = 1
     precision: int = 64
     finding: str = ""
+    effects: Callable[[Measured, int], Effects] | None = None
 
     def __post_init__(self) -> None:
         check_choice("kind", self.kind, KINDS)
@@ -190,7 +193,7 @@ def _verdict(unmet: Sequence[Check], checks: Sequence[Check], control: Sequence[
 
 
 def all_of(verdicts: Iterable[Verdict]) -> Verdict:
-    """The verdict on a method with several claims: the worst of them."""
+    """The worst of several verdicts."""
     found = set(verdicts)
     order = (Verdict.NOT_REPRODUCED, Verdict.INCONCLUSIVE, Verdict.REPRODUCED)
     return next((verdict for verdict in order if verdict in found), Verdict.INCONCLUSIVE)

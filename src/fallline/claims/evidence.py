@@ -13,16 +13,21 @@ import hashlib
 import importlib
 import importlib.util
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from importlib import resources
 from pathlib import Path
 from typing import Any
 
 from ..core.records import environment, plain
 from .claim import Check, Claim, Finding, Scale, all_of
-from .registry import Entry
+from .labels import label
+from .registry import Entry, catalog
+from .seeds import fresh_seeds
 
-__all__ = ["claims_of", "committed", "evidence", "is_changed", "is_stale", "own_hash", "source_hash"]
+__all__ = [
+    "claims_of", "committed", "confirm", "effects_of", "evidence", "is_changed", "is_stale", "own_hash", "source_hash",
+    "stale_methods",
+]  # fmt: skip
 
 
 def claims_of(row: Entry) -> Sequence[Claim]:
@@ -30,13 +35,27 @@ def claims_of(row: Entry) -> Sequence[Claim]:
     return importlib.import_module(row.claim).CLAIMS
 
 
-def evidence(row: Entry, findings: Sequence[Finding]) -> dict[str, Any]:
-    """The findings as plain values; `verdict` is the worst of them."""
+def confirm(row: Entry, name: str, measure: Callable[[Claim], Finding]) -> Finding | None:
+    """Measure a claim on fresh seeds; None if it does not take its seeds from `shifted`, so that none were fresh."""
+    spec = importlib.util.find_spec(row.claim)
+    assert spec is not None and spec.loader is not None
+    module = importlib.util.module_from_spec(spec)  # a copy, whose caches hold nothing of the usual seeds
+    spec.loader.exec_module(module)
+    with fresh_seeds() as used:
+        finding = measure(next(claim for claim in module.CLAIMS if claim.name == name))
+    return finding if used else None
+
+
+def evidence(row: Entry, findings: Sequence[Finding], confirmations: Sequence[Finding] = ()) -> dict[str, Any]:
+    """The findings as plain values. `label` is the outcome of the headline, `verdict` the worst of all verdicts."""
+    again = {finding.claim.name: {"confirmation": _confirmation(finding)} for finding in confirmations}
+    claims = [{**_plain(finding), **again.get(finding.claim.name, {})} for finding in findings]
     return {
         "method": row.id,
+        "label": str(label(row, {"claims": claims})),
         "verdict": str(all_of(finding.verdict for finding in findings)),
         "scale": str(findings[0].scale),
-        "claims": [_plain(finding) for finding in findings],
+        "claims": claims,
         **environment(),
         "sources": source_hash(row.claim),
         "own": own_hash(row),
@@ -46,7 +65,7 @@ def evidence(row: Entry, findings: Sequence[Finding]) -> dict[str, Any]:
 def _plain(finding: Finding) -> dict[str, Any]:
     claim = finding.claim
     said = ("name", "statement", "refuted_by", "kind", "source", "tolerance", "precision", "finding")
-    return {
+    found = {
         **{name: getattr(claim, name) for name in said},
         "control": claim.differs,
         "verdict": str(finding.verdict),
@@ -59,6 +78,23 @@ def _plain(finding: Finding) -> dict[str, Any]:
         "control_measured": plain(finding.control_measured),
         "seconds": round(finding.seconds, 1),
     }
+    return {**found, **effects_of(claim, found)}
+
+
+def _confirmation(finding: Finding) -> dict[str, Any]:
+    found = _plain(finding)
+    kept = ("verdict", "reason", "checks", "control_checks", "effects", "control_effects", "seconds")
+    return {**{name: found[name] for name in kept}, "versions": environment()["versions"]}
+
+
+def effects_of(claim: Claim, found: Mapping[str, Any]) -> dict[str, Any]:
+    """The effects of a claim and of its control, from the numbers in its evidence."""
+
+    def effects(measured: Mapping[str, Any]) -> list[dict[str, Any]]:
+        several = claim.effects(measured, found["seeds"]) if claim.effects and measured else ()
+        return [plain({**dataclasses.asdict(effect), "seen": effect.seen}) for effect in several]
+
+    return {"effects": effects(found["measured"]), "control_effects": effects(found["control_measured"])}
 
 
 def _check(check: Check) -> dict[str, Any]:
@@ -77,6 +113,11 @@ def is_stale(row: Entry) -> bool:
     return found is None or found["sources"] != source_hash(row.claim)
 
 
+def stale_methods() -> list[str]:
+    """The methods whose evidence is missing or was measured on other sources."""
+    return [row.id for row in catalog().values() if is_stale(row)]
+
+
 def is_changed(row: Entry) -> bool:
     """Whether the method itself, or one of its claims, has changed since its evidence was measured."""
     found = committed(row.id)
@@ -84,7 +125,7 @@ def is_changed(row: Entry) -> bool:
 
 
 # They judge and draw, and have tests of their own.
-_MEASURES_NOTHING = {"fallline.claims.claim", "fallline.claims.drawing"}
+_MEASURES_NOTHING = {"fallline.claims.claim", "fallline.claims.drawing", "fallline.claims.effects"}
 
 
 def own_hash(row: Entry) -> str:

@@ -16,9 +16,10 @@ from typing import Any
 
 from ..core.errors import check_choice
 
-__all__ = ["KINDS", "Entry", "Source", "catalog", "entry"]
+__all__ = ["KINDS", "USES", "Entry", "Headline", "Source", "catalog", "entry"]
 
 KINDS = ("transformation", "solver", "round", "driver", "probe", "construction", "certificate")
+USES = ("tool", "demonstration")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -63,6 +64,16 @@ def _ascii(text: str) -> str:
 
 
 @dataclasses.dataclass(frozen=True)
+class Headline:
+    """The main statement of a paper's abstract, the claims that test it (possibly none), and the two scales."""
+
+    statement: str = ""
+    claims: tuple[str, ...] = ()
+    paper_scale: str = ""
+    our_scale: str = ""
+
+
+@dataclasses.dataclass(frozen=True)
 class Entry:
     """The content of `catalog/NAME.toml`. The file's name, such as `power-k-means`, is the id of the method.
 
@@ -70,6 +81,14 @@ class Entry:
     `kinds` has the kind of each function that users call; they begin with the first one. The docstring of
     the module says what the method does and guarantees, and where it departs from its paper. `family` is the folder of
     the module, where its subpackage has folders.
+
+    `use` is one of `USES`: a tool is for the user's own problem, a demonstration shows a theorem or a phenomenon.
+    `largest_run` is the largest problem of its claims and benchmarks, and `checked_against` names the sources that the
+    algorithm was compared with.
+
+    Three tuples name claims. `regression`: our own checks, which the paper does not state. `decisive`: those that meet
+    the paper's conditions and use its own bound or figure, so that a miss contradicts it. `revised`: those whose
+    settings or rule changed after a first run; they are measured again on fresh seeds.
     """
 
     id: str
@@ -80,6 +99,19 @@ class Entry:
     kinds: dict[str, str]
     source: Source
     family: str | None = None
+    use: str = "tool"
+    largest_run: str = ""
+    checked_against: str = ""
+    headline: Headline = Headline()
+    regression: tuple[str, ...] = ()
+    decisive: tuple[str, ...] = ()
+    revised: tuple[str, ...] = ()
+
+    def role(self, claim: str) -> str:
+        """The role of a claim, by its name: "headline", "secondary" or "regression"."""
+        if claim in self.headline.claims:
+            return "headline"
+        return "regression" if claim in self.regression else "secondary"
 
     @property
     def snake(self) -> str:
@@ -119,7 +151,10 @@ def _entry(file: Traversable) -> Entry:
     row = tomllib.loads(file.read_text(encoding="utf-8"))
     needs, paper = tuple(row.pop("needs")), row.pop("source")
     source = Source(authors=tuple(paper.pop("authors")), **paper)
-    return Entry(id=file.name.removesuffix(".toml"), needs=needs, source=source, **row)
+    said = row.pop("headline", {})
+    headline = Headline(claims=tuple(said.pop("claims", ())), **said)
+    named: dict[str, Any] = {group: tuple(names) for group, names in row.pop("claims", {}).items()}
+    return Entry(id=file.name.removesuffix(".toml"), needs=needs, source=source, headline=headline, **named, **row)
 
 
 @functools.cache

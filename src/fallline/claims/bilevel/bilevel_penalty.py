@@ -109,8 +109,7 @@ BIAS = Claim(
     refuted_by="an exponent of σ outside of [0.9, 1.1] for σ from 0.1 to 0.0001.",
     kind="rate",
     source="Theorem 3.1 and Lemma 3.2 (numbers from memory): |ψ_σ − ψ| = O(σ/μ), ‖∇ψ_σ − ∇ψ‖ = O(σ/μ³)",
-    tolerance="exponent 1 ± 0.1 over three decades; the prototype's errors of the gradient were 5.2e-1, 5.8e-2, 5.9e-3 "
-    "and 5.9e-4.",
+    tolerance="The theorem's exponent 1, with our margin of 0.1, over three decades.",
     build=_wide,
     measure=_errors,
     method={"penalty": 1.0},
@@ -151,7 +150,7 @@ REACHES = Claim(
     refuted_by="‖∇ψ‖ above 0.005 after 3,000 steps with σ = 0.01, or above 0.015 to 0.02 with the larger σ.",
     kind="bound",
     source="Algorithms 1 and 2",
-    tolerance="two to three times the ends of the prototype: 1.7e-3, 5.9e-3, 8.8e-3 and 8.7e-3, from ‖∇ψ‖ of order 1.",
+    tolerance="Regression baselines. The runs start from ‖∇ψ‖ of order 1.",
     build=_wide,
     measure=_ends,
     control={"sigma": 1e6},

@@ -122,8 +122,8 @@ ONE_SETTING = Claim(
     refuted_by="a ‖∇Φ‖ above 1.5 in each of the last 50 steps, from any of the starts.",
     kind="comparison",
     source="Algorithm 1 and its guarantee for (L₀, L₁)-smooth upper levels",
-    tolerance="1.5: twice the prototype's 0.76, 0.72 and 0.73, from gradients of 4e2, 4e4 and 2e6; a step of 0.01 and "
-    "noise leave a floor. The least of 50 is a kind measure of a noisy path, so the mean is reported too.",
+    tolerance="Regression baselines. The first gradients are 4e2, 4e4 and 2e6; a step of 0.01 and noise leave a "
+    "floor. The least of 50 is a kind measure of a noisy path, so the mean is reported too.",
     build=_starts,
     measure=_descents,
     method={"normalized": True},
@@ -204,8 +204,7 @@ CLEANING = Claim(
     refuted_by="a mean test accuracy below 0.88, or less than 2 points above a model of the 50 rows.",
     kind="comparison",
     source="the experiment on data hyper-cleaning",
-    tolerance="0.88: the prototype's mean over 7 seeds was 0.903, that of the 50 rows 0.802, with a spread of about "
-    "0.02 between seeds; 2 points are what the prototype asked with random labels.",
+    tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 2, Scale.SMALL: 7, Scale.FULL: 30},
     build=_cleaning,
     measure=_accuracies,

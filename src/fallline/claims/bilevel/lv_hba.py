@@ -17,6 +17,7 @@ from ...bilevel.polyhedra import Affine, HalfSpace
 from ...core import loop
 from ...parts.prox import Prox
 from ..claim import Check, Checks, Claim, Measured, Scale, Track
+from ..seeds import shifted
 from ..statistics import standard_error
 
 __all__ = ["CLAIMS"]
@@ -85,8 +86,8 @@ KNOWN = Claim(
     "the inequality, from any of four starts.",
     kind="exact recovery",
     source="the experiments on synthetic problems; the second problem is ours",
-    tolerance="twice the prototype's 5.1e-3 and 8.5e-4; it was exact to four digits with the inequality. Its settings "
-    "were the best of 64 and of 288 on these same problems. The published ones diverge.",
+    tolerance="Regression baselines. The settings are the best of 64 and of 288 on these same problems. The published "
+    "ones diverge.",
     build=lambda scale, seeds: ({"n": 100}, []),
     measure=_errors,
     method={"times": 1.0},
@@ -125,7 +126,7 @@ def _tumors(seed: int) -> Any:
     from sklearn.datasets import load_breast_cancer
 
     data: Any = load_breast_cancer()
-    draw = np.random.default_rng(seed)
+    draw = np.random.default_rng(shifted(seed))
     order = draw.permutation(len(data.target))
     rows, signs = data.data[order], np.where(data.target[order] == 1, 1.0, -1.0)
     rows = (rows - rows[:300].mean(axis=0)) / rows[:300].std(axis=0)
@@ -184,7 +185,7 @@ MACHINE = Claim(
     refuted_by="a mean test accuracy more than 1 point below.",
     kind="comparison",
     source="the experiment on hyper-parameters of support vector machines",
-    tolerance="1 point, which is less than two of the 169 test examples; there was no prototype.",
+    tolerance="1 point, which is less than two of the 169 test examples.",
     seeds={Scale.SMOKE: 2, Scale.SMALL: 5, Scale.FULL: 20},
     build=lambda scale, seeds: ({"seeds": seeds}, []),
     measure=_machines,

@@ -22,6 +22,7 @@ from ...core.sweep import sweep
 from ...problems.digits import digits
 from ..claim import Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..seeds import shifted
 from ..statistics import geometric_mean
 
 __all__ = ["CLAIMS"]
@@ -37,7 +38,7 @@ ESTIMATES = ("MSVR", "MSVR, γ = 1 − α", "moving average")
 @jax.jit
 def _tracking(speed: Array, weight: Array, gamma: Array, smooth: Array) -> Array:
     """The mean error of the estimates of 50 linear maps of a moving point, over the second half of its path."""
-    maps, phases = jax.random.normal(jax.random.key(0), (MAPS, 4, 10)), jnp.arange(10.0)
+    maps, phases = jax.random.normal(jax.random.key(shifted(0)), (MAPS, 4, 10)), jnp.arange(10.0)
 
     def step(carry: Any, at: Any) -> Any:
         (x, before, estimates), (t, key) = carry, at
@@ -51,7 +52,7 @@ def _tracking(speed: Array, weight: Array, gamma: Array, smooth: Array) -> Array
         return (x + speed * onward, x, estimates), error
 
     x = jnp.ones(10)
-    times = jnp.arange(float(STEPS)), jax.random.split(jax.random.key(1), STEPS)
+    times = jnp.arange(float(STEPS)), jax.random.split(jax.random.key(shifted(1)), STEPS)
     errors = jax.lax.scan(step, (x, x, maps @ x), times)[1]
     return jnp.mean(errors[STEPS // 2 :])
 
@@ -80,8 +81,7 @@ TRACKING = Claim(
     refuted_by="an error above 0.75 times that of moving averages, or above that of MSVR with γ = 1 − α, at any speed.",
     kind="comparison",
     source="Section 4.1, the MSVR estimator and its γ",
-    tolerance="0.75: the prototype measured 0.57, 0.66 and 0.68 at the three speeds. Each estimate has the best of "
-    "five weights.",
+    tolerance="Regression baselines. Each estimate has the best of five weights.",
     build=lambda scale, seeds: ({}, []),
     measure=_errors,
     method={"smooth": True},
@@ -93,8 +93,8 @@ TRACKING = Claim(
     ),
     finding="On a smooth path MSVR has 0.75, 0.88 and 1.03 times the error of moving averages at speeds of 0.003, "
     "0.01 and 0.03: it gains where the maps move slowly against the noise. Its γ of about m/I stands for the steps "
-    "since the last visit, whose number is random; that costs as much as the lag where the maps move fast. On a random "
-    "walk it has 2 to 5 times the error, and γ = 1 − α has 0.97 to 0.99 times. The prototype's path is not known.",
+    "since the last visit, whose number is random; that costs as much as the lag where the maps move fast. On a "
+    "random walk it has 2 to 5 times the error, and γ = 1 − α has 0.97 to 0.99 times.",
 )
 
 
@@ -108,7 +108,7 @@ class Quadratic(BilevelBlocks):
     measuring = Calls()
 
     def __init__(self) -> None:
-        draw = np.random.default_rng(0)
+        draw = np.random.default_rng(shifted(0))
         curvatures, coupling = draw.uniform(1, 2, (50, 5)), draw.standard_normal((50, 5, 10)) / 3
         targets, noise = draw.standard_normal((50, 5)), 0.5 * draw.standard_normal((2, 50, 200, 5))
         upper, lower = noise - noise.mean(axis=2, keepdims=True)
@@ -144,7 +144,7 @@ def _gradient(blocks: int) -> float:
         for weight in (0.1, 0.5)
     ]
     x0 = np.ones(10), np.zeros((50, 5))
-    runs = sweep(Quadratic(), x0, solvers, steps=1200, stop=None, keys=[0], every=1)
+    runs = sweep(Quadratic(), x0, solvers, steps=1200, stop=None, keys=[shifted(0)], every=1)
     ends = np.mean(np.asarray(runs.history["hypergradient"])[:, 0, -200:], axis=-1)
     return float(np.min(np.where(np.isfinite(ends), ends, np.inf)))
 
@@ -167,7 +167,7 @@ SPEEDUP = Claim(
     refuted_by="‖∇F‖ with 50 blocks above half of that with 5, or that with 25 not in between.",
     kind="comparison",
     source="Theorems 1 and 2: parallel speedup in the number of blocks",
-    tolerance="1/2: the prototype ended at 0.077, 0.054 and 0.027 for 5, 25 and 50 blocks, from 0.49.",
+    tolerance="Regression baselines.",
     build=lambda scale, seeds: ({"numbers": (5, 50) if scale is Scale.SMOKE else (5, 25, 50)}, []),
     measure=_gradients,
     method={"same": False},
@@ -201,7 +201,7 @@ def weighted(x: Array, y: Array, batch: Any) -> Float[Array, ""]:
 def _tasks(seed: int) -> tuple[Any, Any, Any]:
     """One against the rest for ten digits at five temperatures, with 40% of the training labels random."""
     pixels, labels = digits()
-    draw = np.random.default_rng(seed)
+    draw = np.random.default_rng(shifted(seed))
     order = draw.permutation(len(labels))
     pixels, labels = np.concatenate([pixels, np.ones((len(pixels), 1))], axis=1)[order], labels[order].copy()
     wrong = np.flatnonzero(draw.random(TRAIN) < 0.4)
@@ -238,10 +238,10 @@ def _shared(track: Track, seeds: int, shuffled: bool) -> Measured:
         train, held, test = _tasks(seed)
         problem = BilevelBlocks(held_out, weighted, upper_data=held, lower_data=train)
         solver = multi_block_bilevel(100.0, blocks=10, weight=0.1)
-        run = loop.run(problem, (np.zeros(TRAIN), np.zeros((50, 65))), solver, steps=600, key=seed, every=600)
+        run = loop.run(problem, (np.zeros(TRAIN), np.zeros((50, 65))), solver, steps=600, key=shifted(seed), every=600)
         weights = np.asarray(jax.nn.sigmoid(run.x[0]))
         if shuffled:
-            weights = np.random.default_rng(seed).permutation(weights)
+            weights = np.random.default_rng(shifted(seed)).permutation(weights)
         for losses, chosen in ((found, weights), (equal, np.full(TRAIN, weights.mean()))):
             losses.append(float(_trained(jnp.log(chosen / (1 - chosen)), train, test)))
     return {"weights found": found, "equal weights": equal}
@@ -254,7 +254,7 @@ SHARED = Claim(
     refuted_by="a mean test loss that is not below that with equal weights of the same mean.",
     kind="comparison",
     source="the experiment on hyper-parameter optimization with many lower problems",
-    tolerance="a ratio of at most 0.98, so that rounding and chance do not pass; there was no prototype.",
+    tolerance="A ratio of at most 0.98, so that rounding and chance do not pass.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 10},
     build=lambda scale, seeds: ({"seeds": seeds}, []),
     measure=_shared,

@@ -102,8 +102,7 @@ PROJECTION_FREE = Claim(
     refuted_by="a gap with four times the steps above 0.6 of that before, or with ten times the directions above 0.5.",
     kind="rate",
     source="Theorem 2.1: a bound of order 1/√N for a non-convex function",
-    tolerance="The bound halves with four times the steps; 0.6 leaves room for the start of the run. A prototype "
-    "measured 0.0584 (100 steps, 100 directions), 0.0289 (400, 100) and 0.0845 (400, 10).",
+    tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 2, Scale.SMALL: 10, Scale.FULL: 100},
     build=_robust_regression,
     measure=_gaps,
@@ -170,8 +169,7 @@ IMPLICIT_SPARSITY = Claim(
     refuted_by="a value above 1e-6 after 4,000 steps in any dimension.",
     kind="invariance",
     source="Theorem 3.1",
-    tolerance="1e-6 of a first value of 2.5: a prototype ended at 1e-9 in each dimension, and at 0.3 to 2 with the "
-    "step 1/(4(d + 4)) from 1,000 inputs on.",
+    tolerance="Regression baselines.",
     build=_sizes,
     measure=_values,
     method={"method": "sparse step"},
@@ -187,8 +185,7 @@ TRUNCATION = Claim(
     refuted_by="a value above 1e-6 after 40 steps of 200 directions in any dimension.",
     kind="exact recovery",
     source="Algorithm 6; the number of directions is ours",
-    tolerance="1e-6 of a first value of 2.5: a prototype ended at 1e-9. With a single direction a step, as in the "
-    "paper, it stayed above 1 after 8,000 values.",
+    tolerance="Regression baselines.",
     build=_sizes,
     measure=_values,
     method={"method": "truncated"},

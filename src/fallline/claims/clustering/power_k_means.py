@@ -1,7 +1,7 @@
 """Power k-means against Lloyd's algorithm from the same seeds: iris and wine, the digits, simulated clusters.
 
 Two things were changed after a first run: the control, which had been s = −120 (not yet Lloyd's algorithm: it still
-hits .8 of the time on wine), and the number of runs on the digits, where those of the prototype do not decide. Every
+hits .8 of the time on wine), and the number of runs on the digits, where twelve do not decide. Every
 run of power k-means is finished by Lloyd's algorithm; a pass over the data counts as one wherever it is spent.
 """
 
@@ -25,6 +25,8 @@ from ...parts.k_means import KMeans, assign, k_means_plus_plus, lloyd
 from ...problems.digits import digits
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..effects import Effect, Effects
+from ..seeds import shifted
 from ..statistics import binomial_interval, interval, standard_error
 from ..tables import standardized
 
@@ -70,13 +72,15 @@ def _polished(power: PowerKMeans, points: Any, starts: Any) -> Ends:
 
 def _random_seeds(points: Float[np.ndarray, "n d"], k: int, runs: int) -> Float[np.ndarray, "runs k d"]:
     """`k` of the points, uniformly without replacement: the starts of the runs 0, 1, 2, …"""
-    return np.stack([points[np.random.default_rng(i).choice(len(points), k, replace=False)] for i in range(runs)])
+    return np.stack(
+        [points[np.random.default_rng(shifted(i)).choice(len(points), k, replace=False)] for i in range(runs)]
+    )
 
 
 @functools.partial(jax.jit, static_argnames=("k", "runs"))
 def _careful_seeds(points: Any, k: int, runs: int, restart: int = 0) -> Float[Array, "runs k d"]:
     """k-means++ seeds of the runs 0, 1, 2, …, all from the same points or each from its own."""
-    keys = jax.vmap(lambda run: jax.random.fold_in(jax.random.key(run), restart))(jnp.arange(runs))
+    keys = jax.vmap(lambda run: jax.random.fold_in(jax.random.key(shifted(run)), restart))(jnp.arange(runs))
     if points.ndim == 2:
         return jax.lax.map(lambda key: k_means_plus_plus(key, points, k), keys)
     return jax.lax.map(lambda both: k_means_plus_plus(both[0], both[1], k), (keys, points))
@@ -154,9 +158,8 @@ IRIS_AND_WINE = Claim(
     refuted_by="a hit rate of power k-means below 0.95, or one of Lloyd above 0.5, on either data set, either seeding.",
     kind="comparison",
     source="Abstract (less trapped by local minima, with any seeds); the data sets are ours",
-    tolerance="A hit is an end within 0.05% of the best objective over all runs. 0.95 and 0.5: a prototype with 40 "
-    "seeds measured 1.00 on both data sets from both seedings, and Lloyd .07 and .20 (iris), .33 and .20 (wine). "
-    "Exact binomial intervals at 95%.",
+    tolerance="Regression baselines. A hit is an end within 0.05% of the best objective over all runs. Exact binomial "
+    "intervals at 95%.",
     seeds={Scale.SMOKE: 100, Scale.SMALL: 400, Scale.FULL: 4000},
     build=_iris_and_wine,
     measure=_hit_rates,
@@ -229,9 +232,8 @@ ON_THE_DIGITS = Claim(
     refuted_by="a mean objective above Lloyd's, or a mean adjusted Rand index that is not higher by 0.02.",
     kind="comparison",
     source="Abstract (marked improvements on real data); the data set is ours",
-    tolerance="0 and 0.02: a prototype with 12 seeds measured objectives of 1.0029 and 1.0091 over the best, and "
-    "indices of .662 and .615. 95% intervals of the differences from the runs' standard errors. Lloyd's index varies "
-    "by .05 from run to run, so that 12 seeds do not tell 0.05 from 0.02: here there are 200 and more.",
+    tolerance="Regression baselines. 95% intervals of the differences from the runs' standard errors. Lloyd's index "
+    "varies by .05 from run to run, hence 200 runs and more.",
     seeds={Scale.SMOKE: 200, Scale.SMALL: 400, Scale.FULL: 4000},
     build=_digits,
     measure=_on_the_digits,
@@ -253,7 +255,7 @@ DIMENSIONS = {Scale.SMOKE: (2, 50), Scale.SMALL: (2, 10, 50, 100), Scale.FULL: (
 
 def _simulate(dimension: int, run: int) -> tuple[Float[np.ndarray, "99 d"], Float[np.ndarray, "99 d"]]:
     """The points and their noise: centers uniform in [0, 4/√d]^d."""
-    generator = np.random.default_rng((dimension, run))
+    generator = np.random.default_rng(shifted((dimension, run)))
     centers = generator.uniform(0, 4 / np.sqrt(dimension), (CLUSTERS, dimension))
     noise = NOISE * generator.standard_normal((CLUSTERS * PER_CLUSTER, dimension))
     return np.repeat(centers, PER_CLUSTER, axis=0) + noise, noise
@@ -328,6 +330,11 @@ def _draw_dimensions(measured: Measured, axis: Any) -> None:
     curves(axis, lines, measured, style="o-", xscale="log", xlabel="dimension", ylabel="variation of information")
 
 
+def _closer(measured: Measured, seeds: int) -> Effects:
+    for check in _closer_in_all_dimensions(measured):
+        yield Effect(check.name, check.value, "<", 1.0, check.interval)
+
+
 SIMULATED = Claim(
     name="simulated-clusters",
     statement="Three Gaussian clusters of 33 points in dimensions 2 to 100: from the same k-means++ seeds power "
@@ -336,8 +343,7 @@ SIMULATED = Claim(
     refuted_by="a mean variation of information above 0.95 of Lloyd's in a dimension, or above 0.6 of it for d ≥ 50.",
     kind="comparison",
     source="Abstract (improvements on simulated data); the set-up is read from a public port of the authors' code",
-    tolerance="0.95 and 0.6: a prototype with 100 runs measured .61 against .645 at d = 2, .28 against .32 at 10, .27 "
-    "against .47 at 50, .315 against 1.00 at 100. 95% intervals of the ratio over paired runs, to first order.",
+    tolerance="Regression baselines. 95% intervals of the ratio over paired runs, to first order.",
     finding="Nearer in every dimension, but by 3% at d = 2, not by 5%: a variation of information of .636 against .656 "
     "of Lloyd's (ratio .969 [.951, .986], 400 runs); .306 against .364 at d = 10 (.84), .272 against .514 at 50 "
     "(.53), .336 against 1.02 at 100 (.33). Lloyd with as many passes over the data, the best of 11 runs by "
@@ -351,6 +357,7 @@ SIMULATED = Claim(
     differs="s fixed at −1e6, which is Lloyd's algorithm",
     judge=_closer_in_all_dimensions,
     draw=_draw_dimensions,
+    effects=_closer,
 )
 
 FIRST_POWER = Claim(
@@ -359,8 +366,8 @@ FIRST_POWER = Claim(
     "than Lloyd from the same k-means++ seeds.",
     refuted_by="a mean variation of information below Lloyd's.",
     kind="comparison",
-    source="the paper's choice of s0 by dimension; the comparison with Lloyd is the prototype's",
-    tolerance="1: the prototype measured .83 against .47. 95% interval of the ratio over paired runs, to first order.",
+    source="the paper's choice of s0 by dimension; the comparison with Lloyd is ours",
+    tolerance="Regression baselines. 95% interval of the ratio over paired runs, to first order.",
     finding="The opposite: .277 against .514 of Lloyd's, as good as s0 = −9 (.274). No run stops here before s ≤ −20. "
     "With runs that stop as soon as five steps change no assignment, at any s, as the ported code's do, the "
     "centers at d = 50 have often not parted yet, and the advantage is gone: .47 against .47 (a NumPy version, "

@@ -96,7 +96,7 @@ ORDER = Claim(
     "accuracy, or add less than a point with five labels.",
     kind="comparison",
     source="the tables on mini-ImageNet, whose features are not at hand; here the pixels of scikit-learn's digits",
-    tolerance="4 points, 0, 0 and 1 point: the prototype had 6.6, 1.3, 1.4 and 2.5 over 200 tasks.",
+    tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 100, Scale.SMALL: 200, Scale.FULL: 10_000},
     build=_tasks,
     measure=_scores,

@@ -19,6 +19,7 @@ from ...core import loop
 from ...core.constrained import Constrained
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import COLORS, curves
+from ..seeds import shifted
 from ..tables import standardized
 
 __all__ = ["CLAIMS"]
@@ -121,7 +122,9 @@ def _named(scale: Scale, seeds: int) -> Built:
 
 
 def _solve(problem: Constrained, start: Any, seed: int = 0, **options: Any) -> Any:
-    return loop.run(problem, np.array(start, float), exact_augmented_lagrangian(**options), steps=STEPS, key=seed)
+    return loop.run(
+        problem, np.array(start, float), exact_augmented_lagrangian(**options), steps=STEPS, key=shifted(seed)
+    )
 
 
 def _of(run: Any) -> dict[str, Any]:
@@ -181,8 +184,8 @@ TEST_PROBLEMS = Claim(
     "linear-quadratic problem.",
     kind="comparison",
     source="the experiments on CUTEst problems",
-    tolerance="A prototype solved 19 of 19 problems within ±2 steps; one miss is allowed. Values agree to 1e-4, the "
-    "tolerance of the run. An exact Newton step solves a linear-quadratic problem, so one is the least.",
+    tolerance="Regression baselines. One miss in 19 problems is allowed. Values agree to 1e-4, the tolerance of the "
+    "run. An exact Newton step solves a linear-quadratic problem, so one is the least.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 10},
     build=_named,
     measure=_against_exact,
@@ -211,7 +214,7 @@ def _regressions(scale: Scale, seeds: int) -> Built:
     low, high = columns.min(axis=0), columns.max(axis=0)
     rows, labels = 2 * (columns - low) / (high - low) - 1, 2.0 * target - 1
     count = 4 if scale is Scale.SMOKE else 10
-    draws = [np.random.default_rng(seed) for seed in range(seeds)]
+    draws = [np.random.default_rng(shifted(seed)) for seed in range(seeds)]
     systems = [(draw.standard_normal((count, rows.shape[1])), draw.standard_normal(count)) for draw in draws]
     nearest = max(float(np.linalg.norm(np.linalg.pinv(matrix) @ right)) for matrix, right in systems)
     return {"data": (rows, labels), "systems": systems}, [
@@ -250,8 +253,7 @@ REGRESSION = Claim(
     refuted_by="a seed that one of them does not solve, or losses that differ by more than 0.001.",
     kind="comparison",
     source="the experiments on constrained logistic regression",
-    tolerance="A prototype solved four of four seeds with both; 0.001 allows for the tolerance 1e-4 of the run times "
-    "multipliers of order one.",
+    tolerance="0.001 allows for the tolerance 1e-4 of the run times multipliers of order one.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 4, Scale.FULL: 10},
     build=_regressions,
     measure=_regress,

@@ -112,8 +112,7 @@ RECOVERY = Claim(
     refuted_by="fewer than 9 of 10 signals recovered, or more than 2 of 10 by another method at 20 non-zeros.",
     kind="exact recovery",
     source="the experiments on the 16 × 16 grid; recovered means an error of at most 1e-6",
-    tolerance="0.9 and 0.2: a prototype recovered 10 of 10 signals with 20 non-zeros, and the others 0 of 4 to 0 of "
-    "10. The paper needs 80 measurements for 0.9, and the others at least 120.",
+    tolerance="Regression baselines. The paper needs 80 measurements for 0.9, and the others at least 120.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 10, Scale.FULL: 50},
     build=lambda scale, seeds: _built((20,) if scale is Scale.SMOKE else (20, 8), seeds, 100, 1.0, 60),
     measure=_shares,

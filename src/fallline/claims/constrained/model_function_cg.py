@@ -22,6 +22,8 @@ from ...core import loop
 from ...parts.prox import L1, Ball, Box
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..effects import Effects, ratio
+from ..seeds import shifted
 
 __all__ = ["CLAIMS"]
 
@@ -44,7 +46,7 @@ def _absolute(x: Point, times: Array, measured: Array) -> Float[Array, ""]:
 
 def _outliers(scale: Scale, seeds: int) -> Built:
     """Two exponentials with Laplace noise and outliers in 15 of 100 points, and random starts in the set."""
-    draw = np.random.default_rng(0)
+    draw = np.random.default_rng(shifted(0))
     times = np.linspace(0, 2, POINTS)
     measured = 2.5 * np.exp(-times) - 1.5 * np.exp(-3 * times) + draw.laplace(scale=0.02, size=POINTS)
     measured[draw.choice(POINTS, 15, replace=False)] += 3 * draw.normal(size=15)
@@ -113,6 +115,11 @@ def _draw_fits(measured: Measured, axis: Any) -> None:
     axis.legend()
 
 
+def _ends_lower(measured: Measured, seeds: int) -> Effects:
+    ends = [values[-1] for values in measured["value"]]
+    yield ratio("final value over that of the subgradient method", ends, measured["subgradient"], "<", 1.001)
+
+
 REGRESSION = Claim(
     name="robust-regression",
     statement="On a sparse robust regression, 60 steps with the model that keeps the kinks end no worse than 5,000 of "
@@ -121,7 +128,7 @@ REGRESSION = Claim(
     "in over a quarter of them, or a value above the subgradient method's by 0.1% in over a quarter.",
     kind="comparison",
     source="the experiment on sparse robust non-linear regression; sizes are ours",
-    tolerance="set by a prototype with exact linear programs, whose gaps fell from 66 … 112 to 0.0018 … 0.3.",
+    tolerance="Regression baselines.",
     finding="Every start ends below the subgradient method, by 0.01 to 0.24%, and no step raises the value. But the "
     "gap falls slowly at the end: to 6.7e-5, 6.9e-5, 1.2e-4 and 8.0e-4 of the first one, so in two of four starts to "
     "1e-4. Inexact subproblems are not the cause: on another draw of such data exact linear programs left 8.6e-4 after "
@@ -134,6 +141,7 @@ REGRESSION = Claim(
     differs="the model is linear in x, as if the sum of absolute residuals had no kinks",
     judge=_no_worse,
     draw=_draw_fits,
+    effects=_ends_lower,
 )
 
 
@@ -160,7 +168,7 @@ def _factors(track: Track, pixels: Any, radius: float, least: float, seeds: int,
     problem = Factorization(pixels, Ball(radius))
     runs = []
     for seed in track(range(seeds), "seeds"):
-        draw = np.random.default_rng(seed)
+        draw = np.random.default_rng(shifted(seed))
         start = {"left": draw.normal(size=(len(pixels), RANK)), "right": draw.normal(size=(RANK, pixels.shape[1]))}
         start = {name: size * radius * a / np.linalg.norm(a) for name, a in start.items()}
         runs.append(loop.run(problem, start, model_function_cg(), steps=200, stop=None))

@@ -20,6 +20,7 @@ from ...descent.adadagrad import AdAdaGrad, adadagrad, adagrad
 from ...descent.batch_size import InnerProductTest, NormTest
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import COLORS
+from ..effects import Effects, difference_of_means
 from ..network import losses, scores, split, start
 
 __all__ = ["CLAIMS"]
@@ -90,7 +91,7 @@ TESTS = {
 
 def _streams(scale: Scale, seeds: int) -> Built:
     """The fixed batch sizes and the tests to compare, and what runs all seeds."""
-    # The prototype's best of both kinds where there is time for two runs only.
+    # The best of both kinds where there is time for two runs only.
     fixed, names = ((1024,), (BEST,)) if scale is Scale.SMOKE else ((16, 64, 256, 1024, 4096), TESTS)
     streams = [Stream(seed) for seed in range(seeds)]
     runs = functools.cache(functools.partial(_runs, streams))  # the control makes the same ones again
@@ -176,17 +177,22 @@ def _draw_streams(measured: Measured, axis: Any) -> None:
     axis.legend(fontsize="small")
 
 
+def _below_the_best(measured: Measured, seeds: int) -> Effects:
+    fixed, adaptive = (
+        min((run["squared norm"], run["deviation"]) for run in measured[kind].values())
+        for kind in ("fixed", "adaptive")
+    )
+    yield difference_of_means("squared gradient norm, best adaptive minus best fixed", adaptive, fixed, seeds, "<")
+
+
 STREAMING = Claim(
     name="streaming",
     statement="AdaGradNorm with adaptive batches ends, for the same number of examples, at a far smaller gradient than "
     "with any fixed batch, and its batches only grow.",
     refuted_by="a mean squared gradient norm above half of the best fixed batch's, or a batch smaller than the last.",
     kind="comparison",
-    source="the theorem for AdAdaGradNorm, O(1/K) in place of O(1/√K); the regression and its budget are the card's",
-    tolerance="1/2, as the card sets it: the prototype ended at 3.4e-4, 2.6e-4, 2.1e-4, 1.0e-4 and 2.2e-3 with 16, 64, "
-    "256, 1024 and 4096 examples, at 3.4e-5 with the norm test (η = 1), 1.5e-5 with the inner product (ϑ = 0.5), "
-    "3.2e-5 with orthogonality (ν = 1); η = 0.5 grows too fast for the budget (3.0e-4). Mean over 5 "
-    "seeds and the last 5 steps.",
+    source="the theorem for AdAdaGradNorm, O(1/K) in place of O(1/√K); the regression and its budget are ours",
+    tolerance="Regression baselines. Mean over 5 seeds and the last 5 steps.",
     seeds={Scale.SMOKE: 2, Scale.SMALL: 5, Scale.FULL: 50},
     build=_streams,
     measure=_compare,
@@ -195,6 +201,7 @@ STREAMING = Claim(
     differs="in place of each adaptive run a constant batch of its mean size: as many steps, as many examples",
     judge=_halves_the_best,
     draw=_draw_streams,
+    effects=_below_the_best,
 )
 
 
@@ -266,15 +273,20 @@ def _draw_front(measured: Measured, axis: Any) -> None:
     axis.margins(x=0.2, y=0.2)
 
 
+def _as_accurate(measured: Measured, seeds: int) -> Effects:
+    runs = {name: (run["accuracy"], run["deviation"]) for name, run in measured["runs"].items()}
+    best = max(runs[name] for name in measured["candidates"])
+    yield difference_of_means("test accuracy, best adaptive minus fixed 8", best, runs[SMALL], seeds, ">", -0.005)
+
+
 DIGITS = Claim(
     name="digits",
     statement="AdAdaGrad trains a network to the test accuracy of small batches in far fewer steps: for 60,000 samples "
     "of the digits within half a point of batches of 8, in at most a quarter of their steps.",
     refuted_by="an accuracy more than half a point below that of batches of 8, or over a quarter of their steps.",
     kind="comparison",
-    source="the paper's headline on MNIST and CIFAR-10; the data, the network and the budget are the card's",
-    tolerance="half a point, ours: the paper's tables are not verified. The prototype measured 98.3% in 7,500 steps "
-    "(8), 98.6% in 938 (64), 97.6% in 118 (512), 96.2% in 48 (all), 97.5% in 427 (inner product), 96.7% in 68 (norm).",
+    source="the paper's headline on MNIST and CIFAR-10; the data, the network and the budget are ours",
+    tolerance="Half a point is our margin; the paper's tables were not checked.",
     finding="not at this size. Over 5 seeds: 98.3% with batches of 8 (7,500 steps) and of 64 (937), 97.7% in 456 steps "
     "with the inner-product test, 0.63 points below, 97.3% with 512 (117 steps), 95.8% in 69 steps with the norm test, "
     "95.6% with all examples (47). Adaptive batches lie on the front that fixed ones span, and do not go beyond it.",
@@ -287,6 +299,7 @@ DIGITS = Claim(
     differs="all examples in each batch from the start",
     judge=_small_batch_accuracy,
     draw=_draw_front,
+    effects=_as_accurate,
 )
 
 CLAIMS = (STREAMING, DIGITS)

@@ -22,6 +22,7 @@ from ...descent.adaptive_saddle_escape import (
 )
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..effects import Effect, Effects
 from ..statistics import exponent
 
 __all__ = ["CLAIMS"]
@@ -130,6 +131,17 @@ def _draw_times(measured: Measured, axis: Any) -> None:
     axis.legend(loc="lower left", fontsize="x-small")
 
 
+def _sooner(measured: Measured, seeds: int) -> Effects:
+    """The intervals of both medians come from order statistics, and are combined at their worst."""
+    reach = min(int(np.ceil(40 * 0.98 / np.sqrt(seeds))), 20)
+    places = [20 - reach, 20, 20 + reach]  # among the 41 quantiles
+    theirs = np.asarray(measured["quantiles"]["SGD"], float)[places]
+    for name, quantiles in measured["quantiles"].items():
+        if name != "SGD":
+            low, value, high = (np.asarray(quantiles, float)[places] / theirs[::-1]).tolist()
+            yield Effect(f"{name}: median steps over those of SGD", value, "<", 1.0, (low, high))
+
+
 ESCAPE = Claim(
     name="escape",
     statement="Where the noise of the gradients is small along the way out of a saddle, preconditioned SGD with the "
@@ -138,9 +150,9 @@ ESCAPE = Claim(
     "counted.",
     refuted_by="a method whose median number of steps to f ≤ f_min/2 is above a quarter of SGD's.",
     kind="comparison",
-    source="abstract and the two-dimensional toy of the experiments (its constants as the card has them)",
-    tolerance="1/4, as the card sets it: at equal length, the share of SGD's noise along the way out is 0.001/0.101, "
-    "that of whitened noise 1/2. The prototype's medians over 500 replicas: 805 for SGD, 90 to 95 for the others.",
+    source="abstract and the two-dimensional toy of the experiments (its constants are recalled)",
+    tolerance="Regression baselines. At equal length, the share of SGD's noise along the direction of negative "
+    "curvature is 0.001/0.101, that of whitened noise 1/2.",
     seeds={Scale.SMOKE: 100, Scale.SMALL: 500, Scale.FULL: 5000},
     build=lambda scale, seeds: _toy(0.0, seeds),
     measure=_times,
@@ -161,6 +173,7 @@ ESCAPE = Claim(
         if name != "SGD"
     ],
     draw=_draw_times,
+    effects=_sooner,
 )
 
 TURNED = Claim(
@@ -252,8 +265,8 @@ ESTIMATE = Claim(
     refuted_by="a fitted exponent outside of [0.28, 0.38] over η = 10⁻¹ … 10⁻⁴.",
     kind="rate",
     source="the theorem on estimating the preconditioner; g ~ N(0, R(ηt) diag(1, 0.1) R(ηt)ᵀ)",
-    tolerance="[0.28, 0.38] around 1/3, as the card sets it, for logarithms and the largest η; the prototype measured "
-    "0.537, 0.288, 0.139 and 0.0658. With 1 − β = η^(1/3) the noise, √(1 − β), gives 1/6.",
+    tolerance="[0.28, 0.38] is our margin around the theorem's 1/3, for logarithms and the largest η. With 1 − β = "
+    "η^(1/3) the noise, √(1 − β), gives 1/6.",
     seeds={Scale.SMOKE: 32, Scale.SMALL: 256, Scale.FULL: 4096},
     build=_estimates,
     measure=_errors,

@@ -21,6 +21,7 @@ from ...problems.digits import digits
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
 from ..network import Weights, losses, scores, split, start
+from ..seeds import shifted
 from ..statistics import exponent
 
 __all__ = ["CLAIMS"]
@@ -41,7 +42,7 @@ CASES = ((100, 4.0), (400, 1.5), (400, 4.0), (1600, 1.5), (100, 1.5), (400, 1.0)
 
 def _noise(size: int, seed: int) -> Float[np.ndarray, "p p"]:
     """A symmetric matrix whose entries off the diagonal have variance σ²."""
-    g = np.random.default_rng(seed).standard_normal((size, size))
+    g = np.random.default_rng(shifted(seed)).standard_normal((size, size))
     return (g + g.T) * np.sqrt(LEVEL / size / 2)
 
 
@@ -82,8 +83,8 @@ MATRIX = Claim(
     refuted_by="a largest eigenvalue more than 3% off.",
     kind="bound",
     source="the random matrix model and its outliers",
-    tolerance="3%, four cases above the threshold and two below: the prototype was at most 1.9% off, at P = 600, where "
-    "the edge lies about 1% inside its limit.",
+    tolerance="Regression baselines. Four cases lie above the threshold and two below. At P = 600 the edge lies about "
+    "1% inside its limit.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 10},
     build=_model,
     measure=_outliers,
@@ -109,7 +110,7 @@ def _data() -> tuple[Any, Any]:
 
 
 def _starts(seeds: int) -> Weights:
-    several = [start(np.random.default_rng([1, seed])) for seed in range(seeds)]
+    several = [start(np.random.default_rng(shifted([1, seed]))) for seed in range(seeds)]
     return jax.tree.map(lambda *leaves: jnp.stack(leaves), *several)
 
 
@@ -125,7 +126,7 @@ def _training(scale: Scale, seeds: int) -> Built:
         "sgd": 2.0 ** (np.arange(-4, 1.1) if small else np.arange(-5, 3.1, 0.5)),
         "adam": 2.0 ** (np.arange(-7, -0.9) if small else np.arange(-8, 1.1, 0.5)),
     }
-    begun = float(jax.jit(_loss)(start(np.random.default_rng([1, 0])), _data()))
+    begun = float(jax.jit(_loss)(start(np.random.default_rng(shifted([1, 0]))), _data()))
     return {"sizes": sizes, "seeds": seeds, "grids": grids, "padded": small}, [
         Check("loss at the start, which is no success", begun, ">=", DONE),
         Check("largest batch size, of the number of examples", max(sizes) / len(_data()[1]), "<=", 1.0),
@@ -157,7 +158,7 @@ def _ends(
 def _batches(seeds: int, size: int, width: int, total: int, copies: bool) -> tuple[Any, Any]:
     """Rows of each seed and step, drawn with replacement, and their weights: 1/size, and 0 up to the width."""
     drawn = np.stack(
-        [np.random.default_rng([seed, size]).integers(total, size=(STEPS, width)) for seed in range(seeds)]
+        [np.random.default_rng(shifted([seed, size])).integers(total, size=(STEPS, width)) for seed in range(seeds)]
     )
     rows = np.broadcast_to(drawn[:, :, :1], drawn.shape) if copies else drawn
     return rows.astype(np.int32), (np.arange(width) < size).astype(np.float32) / min(size, width)
@@ -207,10 +208,8 @@ STABLE = Claim(
     refuted_by="slopes of log rate on log batch size outside of the thresholds.",
     kind="rate",
     source="the linear rule for SGD and the square-root rule for Adam",
-    tolerance="SGD ≥ 0.8 over 1 … 4 and ≤ 0.3 from 64 on; Adam in [0.35, 0.65] over 1 … 256. The prototype measured "
-    "0.125, 0.5, 1, 1.41, 1.41, 2 for SGD at B = 1, 4, 16, 64, 256, 1024 and a slope of 0.40 for Adam. A rate trains "
-    "where the loss on all digits is below 1 after 200 steps; grid of half octaves (of octaves in `smoke`), the median "
-    "over the seeds.",
+    tolerance="Regression baselines. A rate trains where the loss on all digits is below 1 after 200 steps; grid of "
+    "half octaves (of octaves in `smoke`), the median over the seeds.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 10},
     precision=32,
     build=_training,
@@ -281,11 +280,11 @@ def _inflation(track: Track, x: Weights, batches: int, isotropic: bool) -> Measu
     tops = []
     for size in track(SIZES_OF_NOISE, "batch sizes"):
         if isotropic:
-            g = np.random.default_rng(0).standard_normal(full.shape)
+            g = np.random.default_rng(shifted(0)).standard_normal(full.shape)
             level = np.sqrt(float(noise.variance.value / effective_batch_size(size, total)))
             tops.append(_largest(full + level * (g + g.T) / np.sqrt(2)))
         else:
-            draw, width = np.random.default_rng(size), max(SIZES_OF_NOISE)  # one shape, so one program
+            draw, width = np.random.default_rng(shifted(size)), max(SIZES_OF_NOISE)  # one shape, so one program
             rows = np.stack([draw.permutation(total)[:width] for _ in range(batches)])
             weights = (np.arange(width) < size).astype(np.float32) / size
             starts = draw.standard_normal((batches, noise.parameters)).astype(np.float32)
@@ -343,10 +342,9 @@ NOISE = Claim(
     "rise at B = 8, or s₁ that explains less than a fifth.",
     kind="comparison",
     source="the outlier rule against measured Hessians",
-    tolerance="The prototype measured 1.183, 0.847, 0.773, 0.707 at B = 8, 32, 128, 512, and 0.712 of all data; "
-    "Pσ² = 0.017 predicts 0.715 at B = 8 and s₁ 0.868, which is a third of the rise. The point has the prototype's λ₁, "
-    "0.712: a hundred steps of gradient descent at rate 1 from zero. (At zero, where we looked first, λ₁ = 1.144, and "
-    "20 batches of 8 rise by 0.016 only, less than their scatter.)",
+    tolerance="Regression baselines. The point is a hundred steps of gradient descent at rate 1 from zero. It was "
+    "changed after a first run at zero, where λ₁ = 1.144 and 20 batches of 8 rise by 0.016 only, less than their "
+    "scatter.",
     seeds={Scale.SMOKE: 60, Scale.SMALL: 400, Scale.FULL: 2000},
     precision=32,
     build=_regression,
@@ -399,14 +397,14 @@ def _trained(seeds: int, lanes: Any, orders: Array, train: Any, test: Any) -> tu
         (x, _), _ = jax.lax.scan(epoch, (x, update.init(x)), (orders, jax.random.split(key, EPOCHS)))
         return _loss(x, train), jnp.sum(jnp.argmax(scores(x, test[0]), axis=1) == test[1])
 
-    keys = jax.random.split(jax.random.key(0), seeds)
+    keys = jax.random.split(jax.random.key(shifted(0)), seeds)
     over_seeds = jax.vmap(run, (None, 0, 0, 0))
     return jax.vmap(over_seeds, (0, None, None, None))(lanes, _starts(seeds), orders, keys)
 
 
 def _all_lanes(seeds: int, train: Any, test: Any) -> dict[str, dict[str, float]]:
     """Mean loss and accuracy by lane: one program, one run."""
-    draw = np.random.default_rng(1)
+    draw = np.random.default_rng(shifted(1))
     taken = TRAIN // BATCH * BATCH
     orders = np.stack(
         [[draw.permutation(TRAIN)[:taken].reshape(-1, BATCH) for _ in range(EPOCHS)] for _ in range(seeds)]
@@ -451,13 +449,13 @@ LEARNER = Claim(
     refuted_by="test accuracy more than a point below the best pair's, or a training loss above the grid's median.",
     kind="comparison",
     source="the learner's preliminary results",
-    tolerance="The prototype ended at 0.067 and 96.9%, the best of 8 pairs at 0.0037 and 97.5%, their median at 0.096. "
-    "Here rates 0.01, 0.03, 0.1, 0.3 with momentum 0 and 0.9; batch 64, 15 epochs, 1,347 digits train and 450 test.",
+    tolerance="Regression baselines. Rates 0.01, 0.03, 0.1, 0.3 with momentum 0 and 0.9; batch 64, 15 epochs, 1,347 "
+    "digits train and 450 test.",
     finding="The loss is as stated; the accuracy is at the threshold and, over enough seeds, beyond it. 30 seeds end "
     "at a loss of 0.060 and 97.45%, the best of the eight pairs (0.3, 0.9) at 0.0054 and 98.55%, which is 1.10 points "
     "above; the median loss of the pairs is 0.156. Three seeds are 0.74 points apart, ten exactly 1.00. The learner "
     "needs no grid and has a lower loss than six of the eight pairs, but the best one is ahead by more than a point. "
-    "At safety 1 the run diverges, as it did in the prototype.",
+    "At safety 1 the run diverges.",
     seeds={Scale.SMOKE: 3, Scale.SMALL: 30, Scale.FULL: 100},
     precision=32,
     build=_split,

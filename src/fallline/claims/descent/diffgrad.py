@@ -77,8 +77,7 @@ SYNTHETIC = Claim(
     kind="comparison",
     source="Section IV (empirical analysis), functions F1 and F2; the official notebook's derivative of F2 lacks a "
     "factor, here it is the true one",
-    tolerance="1e-3: the local minima are 0.05 (F1) and 0.85 (F2) above the global ones; the prototype ended 1e-8 and "
-    "below 1e-5 above. 300 steps are the paper's.",
+    tolerance="1e-3: the local minima are 0.05 (F1) and 0.85 (F2) above the global ones. 300 steps are the paper's.",
     build=_curves,
     measure=_ends,
     method={"learning_rate": 0.1, "b1": 0.95},
@@ -141,7 +140,7 @@ HALF_ADAM = Claim(
     refuted_by="final training losses that differ by more than 10%.",
     kind="comparison",
     source="σ(|Δg|) → 1/2 as Δg → 0, Algorithm 1",
-    tolerance="|log ratio| ≤ 0.1; the prototype measured 0.006 at learning rate 0.003 and 0.004 at 0.01, over 3 seeds.",
+    tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 10},
     build=_rates,
     measure=_losses,
@@ -178,7 +177,7 @@ SCALE_DEPENDENCE = Claim(
     refuted_by="the scaled run's loss differs from Adam's by more than 20%, or the unscaled one's by less than 40%.",
     kind="invariance",
     source="σ(|Δg|) → 1 as |Δg| → ∞, Algorithm 1",
-    tolerance="|log ratio| ≤ 0.2 and ≥ 0.5; the prototype measured 0.09 and 0.67 at 0.003, 0.11 and 0.74 at 0.01.",
+    tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 10},
     build=_rates,
     measure=_scaled,

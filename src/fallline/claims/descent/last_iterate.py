@@ -17,6 +17,8 @@ from ...parts.mirror import Mirror, UniformlyConvex
 from ...parts.prox import L1, Ball
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..effects import Effect, Effects
+from ..seeds import shifted
 from ..statistics import exponent, interval, standard_error
 from ..tables import standardized
 
@@ -113,8 +115,7 @@ WORST_CASE = Claim(
     kind="rate",
     source="the convex step sizes with T known; the instance after N. Harvey, C. Liaw, Y. Plan and S. Randhawa, "
     "*Tight Analyses for Non-Smooth Stochastic Gradient Descent*, COLT 2019",
-    tolerance="ratio ≤ 1.1 and growth ≥ 0.05: the prototype measured 0.055 at each T of the linear schedule, and "
-    "0.248, 0.313, 0.378, 0.443 for T = 64, 256, 1024, 4096 of the constant one. Nothing is random.",
+    tolerance="Regression baselines. Nothing is random.",
     build=_worst_case,
     measure=_worst_ends,
     method={"linear": "linear"},
@@ -163,7 +164,7 @@ def _composite(lengths: tuple[int, ...], seeds: int) -> Built:
     value, residual, support = _reference(rows, smoothness)
     return {"problem": (rows, value, smoothness), "lengths": lengths, "seeds": seeds}, [
         Check("norm of the gradient mapping at the reference minimizer", residual, "<=", 1e-8),
-        Check("distance of the minimum to the prototype's 0.228792", abs(value - 0.228792), "<=", 1e-6),
+        Check("distance of the minimum to the reference value 0.228792", abs(value - 0.228792), "<=", 1e-6),
         Check("non-zeros of the minimizer", support, "<=", 9),
     ]
 
@@ -200,7 +201,7 @@ def _tuned(track: Track, problem: Any, lengths: Any, seeds: int, schedules: Any,
     arrays = jax.tree.map(jnp.asarray, problem)
     measured = {}
     for steps in track(lengths, "T"):
-        streams = [np.random.default_rng(seed) for seed in range(seeds)]
+        streams = [np.random.default_rng(shifted(seed)) for seed in range(seeds)]
         m, n = problem[0].shape
         chosen = np.stack([stream.integers(0, m, steps, dtype=np.int32) for stream in streams])
         noise = None if freedom is None else np.stack([s.standard_t(freedom, (steps, n)) for s in streams])
@@ -244,6 +245,12 @@ def _draw_gaps(measured: Measured, axis: Any, *shown: str) -> None:
 KINDS = {name: {"kind": name} for name in ("linear", "decreasing", "constant")}
 LENGTHS = {Scale.SMOKE: (1000,), Scale.SMALL: (1000, 8000), Scale.FULL: (1000, 8000, 64_000)}
 
+
+def _lower(measured: Measured, seeds: int) -> Effects:
+    for check in _last_is_best(measured):
+        yield Effect(check.name, check.value, "<", 1.0, check.interval)
+
+
 COMPOSITE = Claim(
     name="composite",
     statement="On a composite problem the last point of proximal stochastic gradient descent with linearly falling "
@@ -251,9 +258,8 @@ COMPOSITE = Claim(
     refuted_by="at any T a mean gap above 0.75 of the best other schedule's, or above that of the average.",
     kind="comparison",
     source="the convex step sizes, T known and unknown; ℓ1-logistic regression on scikit-learn's breast cancer data",
-    tolerance="0.75 and 1 for the quotients of the means, with 95% intervals: the prototype of five seeds measured "
-    "0.0106 against 0.0204 and 0.0182, average 0.0166 or more, at T = 1000; 0.0025 against 0.0048 and 0.0056 at 8000. "
-    "The same five η for each schedule; steps capped at 1/(2L), as the theorem asks, which helps η/√t.",
+    tolerance="Regression baselines. Quotients of the means, with 95% intervals. The same five η for each schedule; "
+    "steps capped at 1/(2L), as the theorem asks, which helps η/√t.",
     finding="The last point of the linear schedule is the best at each T and well below the average of its run, but "
     "the factor is not below 0.75 at T = 1000: over 1000 seeds 0.80 [0.78, 0.81] there, 0.73 [0.72, 0.75] at T = 8000. "
     "Over the average it is 0.73 and 0.44. Five seeds, as the threshold had, gave from 0.63 to 0.76 and 0.55 to 0.78.",
@@ -265,6 +271,7 @@ COMPOSITE = Claim(
     differs="the constant step in place of the linear one",
     judge=_last_is_best,
     draw=lambda measured, axis: _draw_gaps(measured, axis, "last", "average"),
+    effects=_lower,
 )
 
 
@@ -291,9 +298,9 @@ HEAVY_TAILS = Claim(
     kind="rate",
     source="the theorem on noise with a finite p-th moment; noise is Student's t with 1.5 degrees of freedom in each "
     "coordinate, so that p < 1.5, and p = 1.4 is used",
-    tolerance="half the exponent (p − 1)/p = 0.286 of the guarantee, which is an upper bound with logarithms, of a "
-    "mean of heavy tails. The Euclidean map with η/√t, which the theorem does not cover, is measured beside it and not "
-    "judged: the prototype had an exponent of −0.28 there, with noise of a scale that is not known.",
+    tolerance="Half the exponent (p − 1)/p = 0.286 of the guarantee, which is an upper bound with logarithms, of a "
+    "mean of heavy tails. The Euclidean map with η/√t, which the theorem does not cover, is measured beside it and "
+    "not judged.",
     seeds={Scale.SMOKE: 16, Scale.SMALL: 32, Scale.FULL: 100},
     build=lambda scale, seeds: _composite((250, 2000) if scale is Scale.SMOKE else LENGTHS[scale], seeds),
     measure=_tuned,

@@ -19,6 +19,7 @@ from ...descent.m_fac_static import inverse_fisher, m_fac_prune
 from ...problems.digits import digits
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..effects import Effects, difference
 from ..network import Weights, scores, start
 from ..statistics import geometric_mean
 
@@ -110,7 +111,7 @@ ALGEBRA = Claim(
     refuted_by="a relative distance above 1e-10 in 64 bits.",
     kind="invariance",
     source="the static and the dynamic algorithm; D and B of the latter by their recursion",
-    tolerance="1e-10, 64 bits with a condition number of 1e4 and room; the prototype measured 2e-13.",
+    tolerance="1e-10: rounding in 64 bits with a condition number of 1e4.",
     build=_stream,
     measure=_algebra,
     method={"by_all": True},
@@ -299,6 +300,12 @@ def _draw_pruned(measured: Measured, axis: Any) -> None:
     curves(axis, lines, measured, style="o", xlabel="sparsity", ylabel="test accuracy")
 
 
+def _above_magnitudes(measured: Measured, seeds: int) -> Effects:
+    for sparsity, found in measured.items():
+        name = f"sparsity {sparsity}: accuracy minus that of magnitude pruning"
+        yield difference(name, found["m-fac"], found["magnitude"], ">")
+
+
 PRUNING = Claim(
     name="pruning",
     statement="Without any training afterwards, weights that M-FAC's optimal brain surgeon drops in 16 recomputations "
@@ -306,8 +313,7 @@ PRUNING = Claim(
     refuted_by="a mean test accuracy below 95% at sparsity 0.8 or 90% at 0.9, or less than 8 points above magnitudes.",
     kind="comparison",
     source="the pruner, its gradual one-shot mode",
-    tolerance="the prototype's means over 3 seeds with 512 gradients were 97.1% and 95.6%, of magnitudes 81.5% and "
-    "52.1%, after one pass 86.3% and 54.0%. The smoke scale has 256 gradients and the sparsity 0.9 alone.",
+    tolerance="Regression baselines. 512 gradients; the smoke scale has 256 and the sparsity 0.9 alone.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 10},
     precision=32,
     build=_networks,
@@ -317,6 +323,7 @@ PRUNING = Claim(
     differs="one pass, without recomputation",
     judge=_accurate,
     draw=_draw_pruned,
+    effects=_above_magnitudes,
 )
 
 
@@ -384,7 +391,7 @@ TRAINING = Claim(
     refuted_by="a final training loss above half of the best of both, or a test accuracy more than a point below.",
     kind="comparison",
     source="the optimizer; m = 256 and λ tuned, as the defaults m = 1024 and λ = 1e-5 are for larger networks",
-    tolerance="one half: the prototype ended at 0.0025 against 0.024 (SGD) and 0.046 (Adam), at 97.6% against 97.8%.",
+    tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 10},
     precision=32,
     build=_training,

@@ -162,8 +162,8 @@ WIDENED_DIGITS = Claim(
     refuted_by="fewer than nine of ten seeds within a relative 1e-6 of the minimum that NumPy's SVD gives.",
     kind="exact recovery",
     source="Theorem 3 applied to a problem whose saddles are all strict (Baldi and Hornik 1989)",
-    tolerance="1e-6 and nine of ten, as the card sets them; radius and gradient threshold 1e-3, decrease threshold "
-    "1e-7, patience 1000, chosen for values of order one before the run.",
+    tolerance="1e-6 and nine of ten are ours; radius and gradient threshold 1e-3, decrease threshold 1e-7, patience "
+    "1000, chosen for values of order one before the run.",
     seeds={Scale.SMOKE: 3, Scale.SMALL: 10, Scale.FULL: 100},
     build=_widened,
     measure=_errors,

@@ -91,8 +91,7 @@ FIT = Claim(
     refuted_by="a relative error above 1e-6 for the definite H, 8 % for the indefinite one, 1 % for the product.",
     kind="exact recovery",
     source="Properties of the criterion's minimizer; sizes and spectra are our own",
-    tolerance="1e-6: the card's, whose prototype ended at 4.5e-14. 8 %: twice its 3 to 4 %; there the noise does not "
-    "vanish at the fit, and μ falls to 0.01. 1 %: five times its 2e-3.",
+    tolerance="Regression baselines. 8% where the noise does not vanish at the fit, and μ falls to 0.01.",
     seeds={Scale.SMOKE: 2, Scale.SMALL: 5, Scale.FULL: 20},
     build=_hessians,
     measure=_fits,
@@ -145,9 +144,8 @@ VALLEY = Claim(
     statement="Of Newton's type, PSGD follows Rosenbrock's valley: from (−1, 1) to the minimum in 300 steps.",
     refuted_by="A value above 1e-12 after 300 steps, for any key.",
     kind="comparison",
-    source="The official code's demonstration; start, Q₀ = 0.1 I, μ = 0.2 and η = 1/2 are the card's",
-    tolerance="1e-12: the prototype was below 1e-28 for three keys, where gradient descent with the best of 13 rates "
-    "was at 0.087, and the best Adam at 3e-7 after 500 steps.",
+    source="The official code's demonstration; start, Q₀ = 0.1 I, μ = 0.2 and η = 1/2 are ours",
+    tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 3, Scale.SMALL: 3, Scale.FULL: 20},
     build=_valley,
     measure=lambda track, keys, curvature: {"values": np.asarray(_run(keys, curvature)).tolist()},
@@ -240,9 +238,9 @@ NETWORK = Claim(
     refuted_by="A mean training loss above Adam's best, or an accuracy more than half a point below it.",
     kind="comparison",
     source="The official LeNet5 benchmark, of which this is a small one: digits of 8 × 8, 64-64-10, batches of 64",
-    tolerance="1 and half a point, the card's: the prototype had losses of .0046 and .0087, 97.96 % and 97.2 %. "
-    "Adam's learning rate is the best of the grid by training loss; PSGD's are η = 0.1, μ = 0.1, not tuned. A step of "
-    "PSGD asks a product beside the gradient, about twice its cost: steps, not calls, are equal.",
+    tolerance="Regression baselines. Adam's learning rate is the best of the grid by training loss; PSGD's are η = "
+    "0.1, μ = 0.1, not tuned. A step of PSGD asks a product beside the gradient, about twice its cost: steps, not "
+    "calls, are equal.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 10},
     precision=32,
     build=_network,

@@ -21,6 +21,7 @@ from ...descent.rapgrad import RaGrad, coefficients, default_inner_steps
 from ...descent.rapgrad_rapdual import rapgrad_rapdual
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import COLORS, curves
+from ..effects import Effects, ratio
 from ..statistics import first_below, fit_line, geometric_mean
 from ..tables import standardized
 
@@ -212,6 +213,12 @@ def _half_of_descent(measured: Measured) -> Checks:
         yield Check(f"{name}: component gradients over those of gradient descent", ratio, "<=", 0.5)
 
 
+def _fewer_gradients(measured: Measured, seeds: int) -> Effects:
+    for name, found in measured.items():
+        if len(found["rapgrad"]) == seeds:
+            yield ratio(f"{name}: gradients over those of gradient descent", found["rapgrad"], found["descent"], "<")
+
+
 DESCENT = Claim(
     name="gradients",
     statement="Where L/μ is at least the number of components m, RapGrad asks at most half of the component gradients "
@@ -219,9 +226,8 @@ DESCENT = Claim(
     refuted_by="a geometric mean over the seeds above one half.",
     kind="comparison",
     source="abstract; Section 2's complexity of RapGrad",
-    tolerance="‖∇f‖² ≤ 1e-10; gradient descent with the step 1/L counts as 3000 passes where it takes more, in its "
-    "favor. One half is the card's; a prototype measured 8,900 gradients against more than 60,000 at weight 0.002, and "
-    "22,500 against more than 60,000 at 0.0002.",
+    tolerance="Regression baselines. Stationary means ‖∇f‖² ≤ 1e-10; gradient descent with the step 1/L counts as "
+    "3000 passes where it takes more, in its favor.",
     seeds={Scale.SMOKE: 2, Scale.SMALL: 3, Scale.FULL: 3},
     build=_regressions,
     measure=_against_descent,
@@ -230,6 +236,7 @@ DESCENT = Claim(
     differs="m = 1, all components merged into one: the deterministic accelerated method, whose gradients count as m",
     judge=_half_of_descent,
     draw=_draw_gradients,
+    effects=_fewer_gradients,
 )
 
 
@@ -267,8 +274,7 @@ SVRG = Claim(
     refuted_by="a geometric mean over the seeds above 1.5.",
     kind="comparison",
     source="abstract; Section 2's comparison of bounds",
-    tolerance="1.5 is the card's; a prototype measured 8,900 gradients against 6,000 at weight 0.002, and 22,500 "
-    "against 18,000 at 0.0002. SVRG counts m gradients a snapshot and two a step, 2m steps between snapshots.",
+    tolerance="Regression baselines. SVRG counts m gradients a snapshot and two a step, 2m steps between snapshots.",
     finding="SVRG with the best of four step sizes is ahead where L/μ is 1,010: RapGrad asked 2.1 times its component "
     "gradients at weight 0.002 (10,756, 24,964 and 8,980 against 4,600, 9,600 and 5,600) and 3.9 times on the diabetes "
     "data (132,364 against 33,592). At weight 0.0002, where L/μ is 10,010, they are even, 1.09 times, while SVRG "
@@ -345,7 +351,7 @@ RATE = Claim(
     refuted_by="a slope of the logarithm of the mean squared error that is less than log α.",
     kind="rate",
     source="the convergence of RaGrad, Theorem on strongly convex finite sums",
-    tolerance="the theorem's rate itself; a prototype reached 1e-30.",
+    tolerance="The theorem's rate itself.",
     seeds={Scale.SMOKE: 3, Scale.SMALL: 10, Scale.FULL: 30},
     build=_model,
     measure=_errors,
@@ -443,6 +449,12 @@ def _fifth(measured: Measured) -> Checks:
         yield Check(f"{updates} block updates: squared error, random over deterministic", ratio, "<=", 0.2)
 
 
+def _nearer(measured: Measured, seeds: int) -> Effects:
+    for updates, errors in measured["random"].items():
+        name = f"{updates} block updates: squared error, random over deterministic"
+        yield ratio(name, errors, measured["deterministic"][updates], "<")
+
+
 BLOCKS = Claim(
     name="block-updates",
     statement="At equal block updates the randomized inner loop of RapDual is nearer to the subproblem's solution than "
@@ -450,8 +462,7 @@ BLOCKS = Claim(
     refuted_by="a squared error above a fifth of the twin's, in geometric mean, after 1000 or 3000 updates.",
     kind="comparison",
     source="abstract: RapDual saves up to √m block updates",
-    tolerance="a fifth is the card's; a prototype measured 3.6e-5 against 6.0e-4 after 1000 updates and 2.0e-15 "
-    "against 7.3e-11 after 3000.",
+    tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 2, Scale.SMALL: 10, Scale.FULL: 30},
     build=_coupled,
     measure=_distances,
@@ -459,6 +470,7 @@ BLOCKS = Claim(
     control={"randomly": WithoutFactor},
     differs="r without the factor K: the change of the block that was drawn is taken for that of all",
     judge=_fifth,
+    effects=_nearer,
 )
 
 
@@ -486,7 +498,7 @@ CONSTRAINT = Claim(
     refuted_by="a constraint missed by more than 1e-10, or a squared prox-gradient above 1e-15, at the end.",
     kind="bound",
     source="the convergence of RapDual",
-    tolerance="the card's; a prototype measured 2e-15 and 2.6e-30.",
+    tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 2, Scale.SMALL: 10, Scale.FULL: 30},
     build=_coupled,
     measure=_constrained,

@@ -18,6 +18,7 @@ from ...core.sweep import sweep
 from ...descent.target_surrogate import TargetLoss, target_surrogate
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..effects import Effects, difference_of_means
 
 __all__ = ["CLAIMS"]
 
@@ -103,10 +104,8 @@ FULL_BATCH = Claim(
     "same 100 target gradients it ends lower the more of them there are.",
     refuted_by="a step that raises the loss for some m among 1, 5, 20, 100; or a higher loss with more inner steps.",
     kind="comparison",
-    source="the majorization by the deterministic surrogate; the data and the budget are the card's, not the paper's",
-    tolerance="1e-12 for a rise: the rounding of a mean of 569 losses below 1; and ratios at most 1. The prototype "
-    "ended at .1228, .0953, .0853, .0666 for m = 1, 5, 20, 100; gradient descent at .2552 with step 1/L, at .1015 with "
-    "the best of a grid.",
+    source="the majorization by the deterministic surrogate; the data and the budget are ours",
+    tolerance="1e-12 for a rise: the rounding of a mean of 569 losses below 1; and ratios at most 1.",
     build=lambda scale, seeds: ({"problem": _cancer()}, _hypotheses(_cancer())),
     measure=_descents,
     method={"eta": 1 / SMOOTHNESS},
@@ -166,15 +165,20 @@ def _draw_scans(measured: Measured, *axes: Any) -> None:
         axis.set_ylim(top=2.0)
 
 
+def _below_sgd(measured: Measured, seeds: int) -> Effects:
+    for size, found in measured.items():
+        ours, theirs = ((found[name]["loss"], found[name]["deviation"]) for name in (f"SSO, m = {LARGEST}", "SGD"))
+        yield difference_of_means(f"batches of {size}: loss of SSO minus that of SGD", ours, theirs, seeds, "<")
+
+
 MINIBATCHES = Claim(
     name="minibatches",
     statement="On ill-conditioned columns, at 200 stochastic target gradients and the best step size of each, SSO with "
     "50 inner steps ends at a far lower loss than SGD.",
     refuted_by="a full loss above 0.6 of SGD's, for batches of 25 or of 125.",
     kind="comparison",
-    source="the paper's comparison with SGD on logistic regression; the data and the budget are the card's",
-    tolerance="0.6, as the card sets it. The prototype with two seeds measured .1649 (SGD) against .0581 (m = 50) for "
-    "batches of 25, .0837 against .0449 for 125; the same half-decade grid for both, means over the seeds.",
+    source="the paper's comparison with SGD on logistic regression; the data and the budget are ours",
+    tolerance="Regression baselines. The same half-decade grid for both, means over the seeds.",
     seeds={Scale.SMOKE: 5, Scale.SMALL: 10, Scale.FULL: 100},
     build=_batches,
     measure=_scans,
@@ -184,6 +188,7 @@ MINIBATCHES = Claim(
     judge=_beat_sgd,
     draw=_draw_scans,
     panels=2,
+    effects=_below_sgd,
 )
 
 CLAIMS = (FULL_BATCH, MINIBATCHES)

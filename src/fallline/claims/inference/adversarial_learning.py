@@ -11,6 +11,8 @@ from scipy.spatial.distance import cdist
 from ...inference.adversarial_learning import alice, symmetric_vae
 from ...inference.density_ratio import log_ratio
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
+from ..effects import Effects, ratio
+from ..seeds import shifted
 
 __all__ = ["CLAIMS"]
 
@@ -28,9 +30,9 @@ def _normal_laws(scale: Scale, seeds: int) -> Built:
 def _measure_ratio(track: Track, seeds: int, critic: str) -> Measured:
     found = []
     for seed in track(range(seeds), "seeds"):
-        rng = np.random.default_rng(seed)
+        rng = np.random.default_rng(shifted(seed))
         x, y = rng.normal(size=(50_000, 2)), rng.multivariate_normal(MEAN, COVARIANCE, 50_000)
-        found.append(log_ratio(x, y, critic, hidden=0, key=seed))
+        found.append(log_ratio(x, y, critic, hidden=0, key=shifted(seed)))
     return {name: [ratio.divergence(name).value for ratio in found] for name in ("symmetric-kl", "js")}
 
 
@@ -73,9 +75,9 @@ def _five_modes(scale: Scale, seeds: int) -> Built:
 
 @functools.cache
 def _trained(cycle: str | None, steps: int, seed: int) -> dict[str, Any]:
-    rng = np.random.default_rng(seed)
+    rng = np.random.default_rng(shifted(seed))
     x, fresh = rng.normal(MODES[rng.integers(5, size=(2, 2048))], 0.2).astype(np.float32)
-    model = alice(x, cycle=cycle, steps=steps, key=seed)
+    model = alice(x, cycle=cycle, steps=steps, key=shifted(seed))
     samples = model.sample(2000)
     shares = np.mean(cdist(samples, MODES) < 0.8, axis=0)
     error = float(np.mean((model.decode(model.encode(fresh)) - fresh) ** 2))
@@ -106,6 +108,11 @@ def _draw_modes(measured: Measured, *axes: Any) -> None:
         axis.set(title=f"{name}: median error {_median(runs, 'error'):.2g}", xlabel="samples of the first seed")
 
 
+def _reconstructs_better(measured: Measured, seeds: int) -> Effects:
+    ours, theirs = ([run["error"] for run in measured[name]] for name in ("ALICE", "ALI"))
+    yield ratio("squared error of reconstructions over ALI's", ours, theirs, "<")
+
+
 CYCLE = Claim(
     name="five-modes",
     statement="On a mixture of five Gaussians ALICE reconstructs new points and reaches the modes; ALI does not "
@@ -113,8 +120,8 @@ CYCLE = Claim(
     refuted_by="a median error above 0.05 or above a tenth of ALI's, or a seed with fewer than four modes.",
     kind="comparison",
     source="Li et al. 2017, the toy data",
-    tolerance="The authors report an error of 0.022 ± 0.029. A prototype had 0.011, and for ALI 3.5 and 11.8. ALI "
-    "collapses or not by the seed, so medians are compared.",
+    tolerance="Regression baselines. The authors report an error of 0.022 ± 0.029. ALI collapses or not by the seed, "
+    "so medians are compared.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 21},
     build=_five_modes,
     measure=_measure_modes,
@@ -125,6 +132,7 @@ CYCLE = Claim(
     draw=_draw_modes,
     panels=2,
     precision=32,
+    effects=_reconstructs_better,
 )
 
 
@@ -136,9 +144,11 @@ def _one_factor(scale: Scale, seeds: int) -> Built:
 def _measure_factor(track: Track, seeds: int, likelihood: float) -> Measured:
     found = []
     for seed in track(range(seeds), "seeds"):
-        rng = np.random.default_rng(seed)
+        rng = np.random.default_rng(shifted(seed))
         x = rng.normal(rng.normal(size=(20_000, 1)) * LOADINGS, SPREADS).astype(np.float32)
-        model = symmetric_vae(x, 1, likelihood=likelihood, hidden=0, critic="quadratic", learning_rate=0.01, key=seed)
+        model = symmetric_vae(
+            x, 1, likelihood=likelihood, hidden=0, critic="quadratic", learning_rate=0.01, key=shifted(seed)
+        )
         learned = np.abs(model.decoder.network.layers[0].weight).ravel(), np.exp(model.decoder.log_spread)
         found.append((model.units.spread * np.stack(learned)).ravel().tolist())
     return {"found": found}
@@ -162,9 +172,9 @@ FACTOR = Claim(
     refuted_by="an |a| or s that is more than 10% off, for any seed.",
     kind="exact recovery",
     source="Chen et al. 2018, the equilibrium",
-    tolerance="20,000 samples determine them to about 1%; the rest is for the game. There was no prototype. "
-    "The method was changed after a first look: with one step of the critic for each of the networks the game "
-    "circled, and a standard deviation was 10.05% off, or 49% at another learning rate. The critic now takes five.",
+    tolerance="20,000 samples determine them to about 1%; the rest is for the game. The method was changed after a "
+    "first run: with one step of the critic for each of the networks the game circled, and a standard deviation was "
+    "10.05% off, or 49% at another learning rate. The critic now takes five.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 20},
     build=_one_factor,
     measure=_measure_factor,

@@ -20,6 +20,7 @@ from ...inference.local_posterior import langevin
 from ...inference.niw_meta import Episodes, LearntPrior, niw_meta
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import COLORS, curves
+from ..seeds import shifted
 
 _NOISE, _SHOTS, _BATCH = 0.3, 10, 16
 _RATE = 3e-3  # of MAML's inner steps
@@ -27,7 +28,7 @@ _MEAN, _VARIANCE = np.array([1.0, -2.0, 0.5]), np.array([0.5, 2.0, 0.1])
 
 
 def _linear_tasks(scale: Scale, seeds: int) -> Built:
-    draw = np.random.default_rng(0)
+    draw = np.random.default_rng(shifted(0))
     theta, x = draw.normal(_MEAN, _VARIANCE**0.5, (4000, 3)), draw.normal(size=(4000, 6, 3))
     y = draw.normal(np.einsum("tij,tj->ti", x, theta), _NOISE)
     off = float(np.max(np.abs(theta.var(axis=0) / _VARIANCE - 1)))
@@ -60,8 +61,7 @@ HIERARCHY = Claim(
     refuted_by="a mean or variance that is off by more than 8%.",
     kind="exact recovery",
     source="the stationary points of the objective for linear tasks with Gaussian noise; derived here",
-    tolerance="8%, about three standard errors of the smallest variance. A prototype measured 0.513, 1.946 and 0.108 "
-    "for 0.5, 2 and 0.1.",
+    tolerance="8%, about three standard errors of the smallest variance.",
     build=_linear_tasks,
     measure=_recovered,
     method={"noise": _NOISE},
@@ -82,7 +82,7 @@ def sine_or_line(key: Any) -> tuple[Any, Any]:
 
 def network(seed: int) -> Any:
     """The first weights of a network with two hidden layers of 40 units."""
-    draw, layers = np.random.default_rng(seed), itertools.pairwise((1, 40, 40, 1))
+    draw, layers = np.random.default_rng(shifted(seed)), itertools.pairwise((1, 40, 40, 1))
     return [(draw.normal(0, a**-0.5, (a, b)).astype(np.float32), np.zeros(b, np.float32)) for a, b in layers]
 
 
@@ -117,8 +117,8 @@ def _maml_error(weights: Any, key: Any, steps: int = 5, tasks: int = _BATCH) -> 
 def maml(seed: int, steps: int) -> Any:
     """The weights that MAML learns with five inner steps."""
     start, adam = network(seed), optimizer(optax.adam, learning_rate=1e-3)
-    problem = ExpectedLoss(Partial(_maml_error), jax.random.key(seed), start)
-    return loop.run(problem, start, adam, steps=steps, key=seed, every=50, progress=False).x
+    problem = ExpectedLoss(Partial(_maml_error), jax.random.key(shifted(seed)), start)
+    return loop.run(problem, start, adam, steps=steps, key=shifted(seed), every=50, progress=False).x
 
 
 def _predictions(priors: list[LearntPrior], key: Any, tasks: int) -> Any:
@@ -136,7 +136,7 @@ def _predictions(priors: list[LearntPrior], key: Any, tasks: int) -> Any:
 @functools.cache
 def _tested(steps: int, tasks: int) -> Measured:
     prior, first = (niw_meta(losses, network(0), sine_or_line, steps=n, progress=False) for n in (steps, 0))
-    key = jax.random.key(1000)
+    key = jax.random.key(shifted(1000))
     found, untrained = _predictions([prior, first], key, tasks)
     x, y, mean, spread = found[..., _SHOTS:]
     return {
@@ -173,11 +173,9 @@ SINE_LINE = Claim(
     refuted_by="a larger error on 200 new tasks.",
     kind="comparison",
     source="the experiment on Sine-Line",
-    tolerance="0.3 and 1.5; a prototype measured 3.32, against 16.0 without adaptation and 2.92 for MAML. "
-    "Changed after a first look, with other seeds: an untrained prior reached 3.32 too, and the first settings "
-    "(gradients clipped at 10, temperature 1) did no better. So the error must also be at most 0.8 of that from an "
-    "untrained prior. The defaults are the best of seven settings on those seeds, and MAML's inner step size is the "
-    "best of three.",
+    tolerance="Regression baselines. Changed after a first run with other seeds, in which an untrained prior did as "
+    "well as a trained one: the error must also be at most 0.8 of that from an untrained prior. The defaults are the "
+    "best of seven settings on those seeds, and MAML's inner step size is the best of three.",
     build=_sizes,
     measure=_few_shots,
     method={"use": "adapted"},
@@ -196,7 +194,7 @@ SINE_LINE = Claim(
 @functools.cache
 def megabytes(method: str, steps: int) -> float:
     """The temporary memory of one compiled meta-gradient with so many inner steps."""
-    key, weights = jax.random.key(0), network(0)
+    key, weights = jax.random.key(shifted(0)), network(0)
     if method == "MAML":
         objective, x = functools.partial(_maml_error, steps=steps), weights
     else:
@@ -225,7 +223,7 @@ MEMORY = Claim(
     refuted_by="a growth of more than 5%, or one of MAML by less than a factor of 5.",
     kind="invariance",
     source="the paper's comparison of memory with MAML",
-    tolerance="5% and a factor of 5; a prototype measured 1.13 MB twice, and 1.59 and 17.19 MB for MAML.",
+    tolerance="Regression baselines.",
     build=lambda scale, seeds: ({"steps": (5, 80)}, []),
     measure=_memory,
     method={"method": "NIW-Meta"},

@@ -171,8 +171,7 @@ NOISY_CONE = Claim(
     refuted_by="a bound that is further from the paper's than its tolerance.",
     kind="comparison",
     source="Table 4, as the paper's artifact prints it",
-    tolerance="0.05, and 0.15 for the two noisier bounds with five particles. A prototype measured −8.072, −7.765, "
-    "−9.753, −8.184 and −7.326.",
+    tolerance="The paper's figures, with our margins of 0.05, and 0.15 for the two noisier bounds with five particles.",
     build=_rows,
     measure=_bounds,
     method={"most": 5},

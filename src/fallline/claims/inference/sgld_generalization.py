@@ -183,9 +183,8 @@ GAP = Claim(
     refuted_by="a mean gap above the bound, less two standard errors; or a bound that does not fall like 1/√n.",
     kind="bound",
     source="the bound by mutual information for SGLD with η_t = c/t, and for SGHMC with noise on velocity and position",
-    tolerance="|gap| + 2 standard errors ≤ bound. Prototype of SGLD: 0.020 ± 0.007 against 0.149 at n = 50, 0.007 ± "
-    "0.004 against 0.085 at n = 200, 0.003 ± 0.003 against 0.047 at n = 800, after n steps. The ratio: 4 for 1/√n "
-    "alone; the logarithm makes it 3.1.",
+    tolerance="|gap| + 2 standard errors ≤ the theorem's bound. The ratio: 4 for 1/√n alone; the logarithm makes it "
+    "3.1.",
     seeds={Scale.SMOKE: 30, Scale.SMALL: 60, Scale.FULL: 2000},
     build=_sizes,
     measure=_noisy,
@@ -240,7 +239,7 @@ TRADE_OFF = Claim(
     "0.11 or a training error below 0.4.",
     kind="comparison",
     source="the bound for SGLD with σ² = η/β",
-    tolerance="The bounds are exact numbers, 0.1006 and 0.87; the prototype's training error at β = 100 was 0.26.",
+    tolerance="Regression baselines. The bounds are exact numbers, 0.1006 and 0.87.",
     seeds={Scale.SMOKE: 30, Scale.SMALL: 60, Scale.FULL: 2000},
     build=_colder,
     measure=_temperatures,
@@ -373,8 +372,7 @@ LINEAR = Claim(
     refuted_by="an attacked error other than the certified one, in any split at any ε.",
     kind="bound",
     source="the supremum transform of linear classifiers",
-    tolerance="none: both are counts of the same margins. Prototype: 0.074, 0.231 and 0.824 at ε = 0.02, 0.05 and 0.1 "
-    "in both ways, trained plainly; 0.046, 0.083 and 0.185 trained on the transform.",
+    tolerance="None: both are counts of the same margins.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 20},
     build=_three_or_eight,
     measure=_under_attack,
@@ -393,7 +391,7 @@ TRAINED = Claim(
     refuted_by="an attack that beats its certificate; a certified error above 0.25, or a clean one above 0.03.",
     kind="comparison",
     source="the tree transform of networks; the training is ours",
-    tolerance="0.25 and 0.03, and 0.9 for plain training; the prototype measured 0.130, 0.000 and 1.000 in one split.",
+    tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 20},
     build=_three_or_eight,
     measure=_under_attack,

@@ -16,6 +16,7 @@ from ...landscape.computational_robustness import RobustTask, computational_robu
 from ...landscape.robustness import robustness_report, select_robust
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import COLORS, curves
+from ..seeds import shifted
 
 __all__ = ["CLAIMS"]
 
@@ -86,7 +87,7 @@ RULE = Claim(
     refuted_by="An accuracy of the hidden rule below 0.999, or below 0.99 after an attack.",
     kind="comparison",
     source="the robust and the linear classifier of Theorem 1.1, for this construction",
-    tolerance="The rule should stand up to ½ gap √r, about 0.8. A prototype had 1.0 at 0.5 and 0.87 at 0.8.",
+    tolerance="Regression baselines. The rule should stand up to ½ gap √r, about 0.8.",
     build=_radii,
     measure=_rules,
     method={"hidden": 10},
@@ -125,7 +126,7 @@ def _trained(start: Any, scale: Array, x: Array, y: Array, batches: Array) -> An
 @functools.cache
 def _learned(rows: int, leak: float, seed: int) -> tuple[RobustTask, Partial]:
     """A task, and a network trained on its examples in batches of 200: for 20 epochs, without a leak for 100."""
-    task, draw = _task(leak=leak, key=seed), np.random.default_rng(seed)
+    task, draw = _task(leak=leak, key=shifted(seed)), np.random.default_rng(shifted(seed))
     x, y = task.draw(rows, 1)
     scale = jnp.maximum(jnp.std(x, axis=0), 1e-6)  # without a leak the first input is 0
     start = draw.standard_normal((31, 100)) * np.sqrt(2 / 31), np.zeros(100), draw.standard_normal(100) / 10
@@ -180,9 +181,9 @@ TRAINING = Claim(
     refuted_by="An accuracy without the leak outside of 0.47 to 0.53, or above 0.1 under attack.",
     kind="comparison",
     source="Theorem 1.1 on statistical queries, illustrated",
-    tolerance="0.03 is eight standard errors of a coin on 20,000 new examples. A prototype had 0.509. After a first "
-    "look the training became longer, and the control another one: it had given the network the hidden coordinates, "
-    "from which it learned nothing in 20 epochs on 5,000 examples.",
+    tolerance="0.03 is eight standard errors of a coin on 20,000 new examples. After a first run the training became "
+    "longer, and the control another one: it had given the network the hidden coordinates, from which it learned "
+    "nothing in 20 epochs on 5,000 examples.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 20},
     build=_examples,
     measure=_networks,

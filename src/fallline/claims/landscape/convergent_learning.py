@@ -144,9 +144,8 @@ DIGITS = Claim(
     "0.75 of the partner's with all units or 0.85 with half of them; or less than 80% of clusters with units of both.",
     kind="comparison",
     source="Sections 3 to 5 of the paper, with two convolutional layers on 8 × 8 digits",
-    tolerance="0.2 is four standard errors of a correlation over 597 images and more. On Fashion-MNIST a prototype had "
-    "0.57 above 0.01, 0.43 and 0.58 for the two ratios, and units of both in all of 6 clusters; digits are smaller. "
-    "With 8 or 9 clusters, as by default, 0.81 of those in the second layer have units of both.",
+    tolerance="Regression baselines. 0.2 is four standard errors of a correlation over 597 images and more. With 8 or "
+    "9 clusters, as by default, 0.81 of those in the second layer have units of both.",
     seeds={Scale.SMOKE: 2, Scale.SMALL: 8, Scale.FULL: 40},
     build=_networks,
     measure=_common,

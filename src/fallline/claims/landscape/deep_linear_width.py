@@ -127,10 +127,10 @@ WIDE = Claim(
     "numbers of steps to 1e-6 at m = 256 which differ by 15% or more.",
     kind="bound",
     source="Abstract and main theorem; its constants are recalled, not read",
-    tolerance="The bound as it stands, in each of 300 steps and for each seed. 15% between the medians over the seeds: "
-    "the prototype needed 44 to 51 steps at every depth. The theorem's constant C is unknown, so its hypothesis on the "
-    "width cannot be checked: at C = 1 it asks for m ≥ 77,000 at L = 3 and 258,000 at L = 10, and the card's widths "
-    "test more than the theorem says.",
+    tolerance="The bound as it stands, in each of 300 steps and for each seed. 15% between the medians over the seeds "
+    "is a regression baseline. The theorem's constant C is unknown, so its hypothesis on the width cannot be checked: "
+    "at C = 1 it asks for m ≥ 77,000 at L = 3 and 258,000 at L = 10, and these widths test more than the theorem "
+    "says.",
     seeds={Scale.SMOKE: 3, Scale.SMALL: 3, Scale.FULL: 10},
     build=_grid,
     measure=_runs,
@@ -152,9 +152,8 @@ NARROW = Claim(
     refuted_by="a run with m ≤ 4 and L ≥ 6 whose loss falls to 1e-3 of the first within 300 steps.",
     kind="comparison",
     source="Abstract, with the lower bound exp(Ω(L)) of Shamir for narrow networks",
-    tolerance="No run of any seed: the prototype diverged or kept 85% of the loss. It is a statement on 300 steps of "
-    "this step size, under which m = 1 diverges because nothing concentrates; Shamir's bound is on width 1 and any "
-    "step size that is not exponentially large.",
+    tolerance="No run of any seed. It is a statement on 300 steps of this step size, under which m = 1 diverges "
+    "because nothing concentrates; Shamir's bound is on width 1 and any step size that is not exponentially large.",
     seeds={Scale.SMOKE: 3, Scale.SMALL: 3, Scale.FULL: 10},
     build=_grid,
     measure=_runs,
@@ -194,7 +193,7 @@ INFINITE = Claim(
     refuted_by="a median factor over the seeds that is off by more than 0.03 at one of these depths.",
     kind="rate",
     source="The linearized dynamics behind the main theorem",
-    tolerance="0.03: the prototype measured 0.798, 0.804 and 0.807, as the geometric mean over 300 steps.",
+    tolerance="Regression baselines. The factor is the geometric mean over 300 steps.",
     finding="Met at L = 3 and 6 (0.807 and 0.810), missed at L = 10: 0.837, the median of 0.819, 0.837 and 0.839. With "
     "twenty seeds the medians are 0.796, 0.805 and 0.822; at L = 10 they lie between 0.775 and 0.851, the median is "
     "0.032 off. Three seeds at L = 10 and m = 1024 give 0.788, 0.798 and 0.811: the limit is right, but m = 256 is not "

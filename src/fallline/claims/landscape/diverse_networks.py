@@ -13,6 +13,7 @@ from jaxtyping import Array
 from ...landscape.diverse_networks import discrepancy, diversify, diversity
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..seeds import shifted
 
 __all__ = ["CLAIMS"]
 
@@ -39,7 +40,7 @@ def _clustered(draw: np.random.Generator) -> np.ndarray:
 
 def _trainings(scale: Scale, seeds: int) -> Built:
     """Points on the sphere, and two starts: random units, and units along three directions."""
-    draw = np.random.default_rng(0)
+    draw = np.random.default_rng(shifted(0))
     inputs, targets = _data(draw)
     starts = {"random": draw.standard_normal((UNITS, DIMENSION)), "collapsed": _clustered(draw)}
     return {"inputs": inputs, "targets": targets, "starts": starts, "steps": 3000}, [
@@ -93,8 +94,7 @@ BOUND = Claim(
     refuted_by="A point with a higher loss, a bound that is loose at the end, or a training that does not get there.",
     kind="bound",
     source="Theorem 2.1 and the inequality before it; size and data are our own",
-    tolerance="1.2 at the end, from a prototype (1.13). 0.02 of the first loss: collapsed units stalled at 50 times as "
-    "much as diverse ones reach.",
+    tolerance="Regression baselines.",
     build=_trainings,
     measure=_losses,
     method={"start": "random"},
@@ -110,7 +110,7 @@ BOUND = Claim(
 
 def _units(scale: Scale, seeds: int) -> Built:
     """For each seed inputs, clustered units and random ones."""
-    draws = [np.random.default_rng(seed) for seed in range(seeds)]
+    draws = [np.random.default_rng(shifted(seed)) for seed in range(seeds)]
     sets = [(*_data(draw), _clustered(draw), draw.standard_normal((UNITS, DIMENSION))) for draw in draws]
     return {"sets": sets}, [Check("units beyond the dimension", float(UNITS - DIMENSION), ">=", 1.0)]
 
@@ -144,8 +144,8 @@ SPREAD = Claim(
     statement="Descent on the discrepancy turns clustered units into ones that are more diverse than random units.",
     refuted_by="A higher discrepancy than that of random units, or a smaller singular value by more than 5%.",
     kind="comparison",
-    source="Section 5 on the regularization; the numbers are from a prototype",
-    tolerance="A prototype had 0.0007 beside 0.0021, and 2.62 beside 2.56.",
+    source="Section 5 on the regularization; the numbers are ours",
+    tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 20},
     build=_units,
     measure=_spread,

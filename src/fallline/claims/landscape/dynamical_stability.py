@@ -107,9 +107,9 @@ TRACE = Claim(
     kind="bound",
     source="The stability conditions for SGD and gradient descent, and the diagonal linear network, of which no figure "
     "is quoted: sizes, rates and schedule are our own",
-    tolerance="1.02: the condition is of the linearization, the runs end at a distance from the minimum that their "
-    "last noise gives (the prototype's largest ratio was 0.94). 3 for gradient descent: the prototype had 7.3. Loss "
-    "1e-9: interpolation, beside targets of the size 1. Errors must fall over η ≥ 0.02, where the condition binds.",
+    tolerance="1.02: the condition is of the linearization, and the runs end at a distance from the minimum that "
+    "their last noise gives. 3 for gradient descent is a regression baseline. Loss 1e-9: interpolation, beside "
+    "targets of the size 1. Errors must fall over η ≥ 0.02, where the condition binds.",
     seeds={Scale.SMOKE: 2, Scale.SMALL: 3, Scale.FULL: 10},
     build=_nets,
     measure=_minima,

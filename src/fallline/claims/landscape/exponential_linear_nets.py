@@ -108,9 +108,8 @@ XAVIER = Claim(
     refuted_by="a slope of the logarithm of the median below 0.2 per layer, or a power law that fits better.",
     kind="rate",
     source="Abstract (standard random initializations)",
-    tolerance="Slope ≥ 0.2 per layer, R² ≥ 0.95, and a better fit than a power law: the prototype measured medians of "
-    "93 at k = 4 to 4399 at k = 16, a slope of 0.326. Step size 0.02, loss 1e-2, cap 60,000 steps; a run that never "
-    "arrives counts as infinite.",
+    tolerance="Regression baselines. Step size 0.02, loss 1e-2, cap 60,000 steps; a run that never arrives counts as "
+    "infinite.",
     seeds={Scale.SMOKE: 100, Scale.SMALL: 100, Scale.FULL: 1000},
     build=_xavier,
     measure=_times,
@@ -142,8 +141,7 @@ NEAR_IDENTITY = Claim(
     refuted_by="a slope of the logarithm of the median below 0.4 per layer, or a power law that fits better.",
     kind="rate",
     source="Abstract (standard random initializations)",
-    tolerance="Slope ≥ 0.4 per layer, R² ≥ 0.95, and a better fit than a power law: the prototype measured medians of "
-    "284 at k = 3 to 20,962 at k = 11, a slope of 0.539. Factors 1 + 0.1 N(0, 1); all else as for xavier.",
+    tolerance="Regression baselines. Factors 1 + 0.1 N(0, 1); all else as for xavier.",
     seeds={Scale.SMOKE: 60, Scale.SMALL: 60, Scale.FULL: 1000},
     build=lambda scale, seeds: _near_identity(DEPTHS[scale], seeds, -1.0),
     measure=_times,
@@ -168,7 +166,7 @@ RIGHT_SIDE = Claim(
     refuted_by="a median that is higher at a larger depth.",
     kind="comparison",
     source="not in the paper: the contrast to its assumption on where the minimizer of f lies",
-    tolerance="Medians that do not increase: the prototype measured 19, 9, 5.5 and 4 at k = 3, 6, 9 and 12.",
+    tolerance="Medians that do not increase.",
     seeds={Scale.SMOKE: 60, Scale.SMALL: 60, Scale.FULL: 1000},
     build=lambda scale, seeds: _near_identity((3, 6, 9) if scale is Scale.SMOKE else (3, 6, 9, 12), seeds, 2.0),
     measure=_times,

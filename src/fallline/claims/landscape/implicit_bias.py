@@ -1,7 +1,4 @@
-"""Implicit bias: where mirror descent, steepest descent, quadratic networks and small starts end.
-
-The thresholds are those of a prototype with the same sizes; its figures stand beside them.
-"""
+"""Implicit bias: where mirror descent, steepest descent, quadratic networks and small starts end."""
 
 from __future__ import annotations
 
@@ -96,7 +93,7 @@ MIRROR = Claim(
     refuted_by="a run that ends further than 1e-6 from that solution, relative to its size.",
     kind="invariance",
     source="Theorems 1 and 2 of Gunasekar et al. 2018",
-    tolerance="1e-6: the prototype came within 3e-12 (entropy), 6e-8 (p = 1.5) and 5e-9 (p = 3).",
+    tolerance="Regression baselines.",
     build=_regression,
     measure=_limits,
     method={"descent": prox_mirror},
@@ -168,8 +165,7 @@ MARGINS = Claim(
     refuted_by="a margin below 0.985 of the largest in its own norm, or a larger share in another norm.",
     kind="comparison",
     source="Theorem 5 of Gunasekar et al. 2018",
-    tolerance="0.985: after 100,000 normalized steps the prototype had 0.995 to 0.9985, and at most 0.975 in the "
-    "others.",
+    tolerance="Regression baselines. 100,000 normalized steps.",
     build=_separable,
     measure=_margins,
     method={"normalized": True},
@@ -204,7 +200,7 @@ NETWORK = Claim(
     refuted_by="a start from which the smallest eigenvalue of the convex problem's gradient ends below −1e-6.",
     kind="bound",
     source="Theorem 1 of Du and Lee 2018; the bound of the gap is convexity",
-    tolerance="−1e-6: the prototype had −3e-9, and −0.93 with two units. The gap is at most that times 2 g / λ: 1e-5.",
+    tolerance="Regression baselines. The gap is at most 1e-6 times 2 g / λ: 1e-5.",
     seeds={Scale.SMOKE: 3, Scale.SMALL: 20, Scale.FULL: 100},
     build=_quadratic,
     measure=_gaps,
@@ -268,7 +264,7 @@ SMALL_STARTS = Claim(
     "α = 0.01 and 1e-4.",
     kind="exact recovery",
     source="Theorem 1 of Gunasekar et al. 2017; the law for each α follows from the gradient flow",
-    tolerance="1e-2 and 1e-3: the prototype had 7.7e-3 and 3e-4; at α = 0.1 it had 3.869 where the law says 3.866.",
+    tolerance="Regression baselines.",
     build=_commuting,
     measure=_traces,
     method={"starts": (0.1, 1e-2, 1e-4)},

@@ -104,8 +104,8 @@ KINKS = Claim(
     refuted_by="Runs that end away from kinks, or with flat sides in more than one of four.",
     kind="comparison",
     source="Table 1, row (10, 1, 1000): 7.25 on average, none flat",
-    tolerance="3 to 11: four runs of a prototype had 4, 6, 10 and 5. λ/μ in [0, 1] and the vanishing gradient are the "
-    "conditions themselves; 1e-6 beside a loss of some hundred.",
+    tolerance="Regression baselines. λ/μ in [0, 1] and the vanishing gradient are the conditions themselves; 1e-6 "
+    "beside a loss of some hundred.",
     seeds={Scale.SMOKE: 2, Scale.SMALL: 4, Scale.FULL: 40},
     build=_trainings,
     measure=_ends,

@@ -15,6 +15,7 @@ from ...landscape.harmonics import harmonic_spectrum, multiplicities, zonal
 from ...landscape.training_complexity import gradient_signal, hard_family, training_complexity
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..seeds import shifted
 
 __all__ = ["CLAIMS"]
 
@@ -70,7 +71,7 @@ CURVES = Claim(
     refuted_by="A projection more than 0.2 away from (1 − ηa_k²)ᵗ, or degree 3 learnt by more than a tenth.",
     kind="rate",
     source="The operator of gradient descent and the theorem of Funk and Hecke; sizes are our own",
-    tolerance="0.2 for the error of finite samples, 10 to 20% in a prototype; 0.9 for the same.",
+    tolerance="Regression baselines. They allow for the error of finite samples.",
     build=_sizes,
     measure=_curves,
     method={"activation": jax.nn.relu},
@@ -91,7 +92,7 @@ def _target(scale: Scale, seeds: int) -> Built:
     At the scale `smoke` degree 4 is left out: it is not learnt in so few steps.
     """
     degrees, steps = {Scale.SMOKE: (3, 1000), Scale.SMALL: (4, 3000), Scale.FULL: (4, 30_000)}[scale]
-    inputs = np.random.default_rng(0).standard_normal((6000, 5)).astype(np.float32)
+    inputs = np.random.default_rng(shifted(0)).standard_normal((6000, 5)).astype(np.float32)
     inputs /= np.linalg.norm(inputs, axis=1, keepdims=True)
     parts = np.stack(zonal(inputs[:, 0], 5, degrees)[1:]) * np.sqrt(multiplicities(5, degrees)[1:, None])
     return {"inputs": inputs, "target": parts.sum(0, dtype=np.float32), "steps": steps}, [
@@ -106,7 +107,7 @@ def _train(inputs: Array, target: Array, biases: Array, steps: int) -> Array:
     With `biases` = 0 these stay at 0.
     """
     train = 2 * len(inputs) // 3
-    first, second = jax.random.split(jax.random.key(0))
+    first, second = jax.random.split(jax.random.key(shifted(0)))
     start = jax.random.normal(first, (inputs.shape[1], 100)), jnp.zeros(100), jax.random.normal(second, (100,)) / 100
 
     def residual(x: Any, part: slice) -> Array:
@@ -172,7 +173,7 @@ def _waves(scale: Scale, seeds: int) -> Built:
 def _fit(inputs: Array, values: Array, epochs: int) -> Array:
     """R² on the last third of the examples, after Adam has trained 100 ReLUs on the others."""
     train = 2 * len(inputs) // 3
-    first, second = jax.random.split(jax.random.key(0))
+    first, second = jax.random.split(jax.random.key(shifted(0)))
     size = inputs.shape[1]
     start = jax.random.normal(first, (size, 100)) / np.sqrt(size), jnp.zeros(100), jnp.zeros(100), jnp.zeros(())
 
@@ -226,7 +227,7 @@ WAVES = Claim(
     refuted_by="R² on new examples below 0.95 for ω = 1, or above 0.05 for ω = 5 or 6.",
     kind="comparison",
     source="The phase transition in the experiments of Song et al. 2017; sizes are our own",
-    tolerance="A prototype had 0.984 for ω = 1 and at most 0 for ω = 5 and 6.",
+    tolerance="Regression baselines.",
     build=_waves,
     measure=_fits,
     method={"known": False},
@@ -254,7 +255,7 @@ def _predict(x: Any, inputs: Array) -> Array:
 
 def _signals(track: Track, families: Any, dimension: int) -> Measured:
     """Signal over noise in the gradients of a random network, from 20,000 examples, by frequency."""
-    draw = np.random.default_rng(0)
+    draw = np.random.default_rng(shifted(0))
     found: dict[str, list[float]] = {}
     shapes = (dimension, 100), (100,), (100,)
     model = [(draw.standard_normal(s) / np.sqrt(s[0])).astype(np.float32) for s in shapes]
@@ -284,7 +285,7 @@ SIGNAL = Claim(
     refuted_by="A ratio of signal to noise below 5 at the lowest frequency, or above 0.5 at the highest.",
     kind="comparison",
     source="The small correlations of which lower bounds for statistical queries are made; sizes are our own",
-    tolerance="A prototype with waves had 28 at ω = 0.5, and 0 at ω = 4.",
+    tolerance="Regression baselines.",
     build=_families,
     measure=_signals,
     method={"dimension": 20},

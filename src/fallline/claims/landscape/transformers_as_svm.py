@@ -1,7 +1,4 @@
-"""Transformers as support vector machines: where gradient descent on attention ends, in direction.
-
-The thresholds are those of a prototype on data of the same distribution; its figures stand beside them.
-"""
+"""Transformers as support vector machines: where gradient descent on attention ends, in direction."""
 
 from __future__ import annotations
 
@@ -116,8 +113,7 @@ DIRECTIONS = Claim(
     "selected tokens below 0.999; or nuclear solutions without a lower rank.",
     kind="comparison",
     source="Theorems on gradient descent and on the nuclear norm, Figures on convergence of the paper",
-    tolerance="0.99, 0.98 and 0.08: after 2,000 steps the prototype had 0.9971 and 0.869 for W, 0.9958 and 0.854 for "
-    "(K, Q), and ranks of 6 and 3.2.",
+    tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 5, Scale.SMALL: 20, Scale.FULL: 200},
     build=_sets,
     measure=_directions,
@@ -170,8 +166,7 @@ BEST = Claim(
     "more than 0.15 from one d to the next.",
     kind="comparison",
     source="the paper's experiment on over-parametrization",
-    tolerance="The prototype had 0.05, 0.28, 0.65, 0.65, 0.83 and 0.88 for d from 2 to 40, with standard errors of up "
-    "to 0.08: 0.75 is one below, 0.15 two.",
+    tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 40, Scale.SMALL: 100, Scale.FULL: 1000},
     build=_dimensions,
     measure=_all_best,

@@ -21,6 +21,7 @@ from ...networks.conv_singular_values import clip_conv_norm, conv_singular_value
 from ...parts.nets import convolve
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..network import split
+from ..seeds import shifted
 
 __all__ = ["CLAIMS"]
 
@@ -39,7 +40,7 @@ def dense(kernel: Kernel, n: int, *, circular: bool = True) -> Float[np.ndarray,
 
 
 def _kernels(scale: Scale, seeds: int, *, shape: tuple[int, ...], n: int) -> Built:
-    kernels = [np.random.default_rng(seed).standard_normal(shape) for seed in range(seeds)]
+    kernels = [np.random.default_rng(shifted(seed)).standard_normal(shape) for seed in range(seeds)]
     hypothesis = Check("size of the kernel, no larger than the map", float(max(shape[:2])), "<=", float(n))
     return {"kernels": kernels}, [hypothesis]
 
@@ -66,7 +67,7 @@ EXACT = Claim(
     refuted_by="A kernel for which one of them differs from the dense matrix's by more than rounding.",
     kind="invariance",
     source="The theorem on the singular values of multi-channel convolutions; the sizes are ours",
-    tolerance="1e-10: values of the size 10 in 64 bits (the prototype's largest difference was 4.6e-14).",
+    tolerance="1e-10: rounding of values of the size 10 in 64 bits.",
     seeds={Scale.SMOKE: 2, Scale.SMALL: 20, Scale.FULL: 100},
     build=functools.partial(_kernels, shape=(3, 3, 3, 4), n=8),
     measure=_difference,
@@ -108,10 +109,9 @@ FAST = Claim(
     refuted_by="Less than 50 times the speed of the dense decomposition, for 8 channels on maps of 10 × 10.",
     kind="comparison",
     source="The comparison of run times with the full singular value decomposition; sizes are ours",
-    tolerance="50: the prototype took 0.9 ms where the decomposition of the 800 × 800 matrix took 195. The first two "
-    "runs of this code compared medians, on a machine busy with other work, and had ratios of 211 and 39. There a "
-    "median says more of the other work than of our millisecond: since then the least time of each is compared. "
-    "Even so a later run, beside three other programs on two cores, had 45; it was repeated on a quiet machine.",
+    tolerance="Regression baselines. The least time of each is compared; this was changed after first runs that "
+    "compared medians and had ratios of 211 and 39. The ratio depends on the load: beside three other programs on two "
+    "cores it was 45.",
     build=functools.partial(_kernels, shape=(3, 3, 8, 8), n=10),
     measure=_seconds,
     method={"ours": True},
@@ -176,7 +176,9 @@ def _scores(x: Any, images: Array) -> Array:
 def _train(seed: int, steps: int, bound: float) -> Any:
     """Adam on minibatches of 64; the norms are clipped after every hundredth step, the last one too."""
     images, labels = split(1200)[0]
-    return _descend(jax.random.key(seed), jnp.asarray(images).reshape(-1, 8, 8, 1), jnp.asarray(labels), steps, bound)
+    return _descend(
+        jax.random.key(shifted(seed)), jnp.asarray(images).reshape(-1, 8, 8, 1), jnp.asarray(labels), steps, bound
+    )
 
 
 @functools.partial(jax.jit, static_argnames=("steps", "bound"))
@@ -205,7 +207,7 @@ def _trained(track: Track, steps: int, seeds: int, bound: float) -> Measured:
     """Norms and accuracies, on clean and on noisy digits, beside those of a network that is never clipped."""
     pixels, truth = split(1200)[1]
     test = jnp.asarray(pixels).reshape(-1, 8, 8, 1)
-    noisy = test + 0.3 * jax.random.normal(jax.random.key(1), test.shape)
+    noisy = test + 0.3 * jax.random.normal(jax.random.key(shifted(1)), test.shape)
     found: dict[str, Any] = {"norm": [], "accuracy": [], "noisy": [], "plain": [], "plain noisy": []}
     for seed in track(range(seeds), "seeds"):
         for limit, names in ((bound, ("accuracy", "noisy")), (0.0, ("plain", "plain noisy"))):
@@ -231,7 +233,7 @@ TRAINED = Claim(
     refuted_by="Norms above 1.3 after a clipping, 1% less accuracy, or less accuracy on noisy digits.",
     kind="comparison",
     source="The experiments on CIFAR-10, here on digits of 8 × 8 pixels; noise and sizes are ours",
-    tolerance="1.3: one round of clipping left 1.28 in a prototype. The others say: no worse.",
+    tolerance="Regression baselines. The thresholds on accuracy say: no worse.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 20},
     build=_digits,
     measure=_trained,

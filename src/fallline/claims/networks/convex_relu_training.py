@@ -18,6 +18,7 @@ from ...networks.convex_relu_training import convex_relu
 from ...networks.global_gap import global_gap
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..seeds import shifted
 
 __all__ = ["CLAIMS"]
 
@@ -50,14 +51,14 @@ def _adam(weights: tuple[Array, Array], x: Array, y: Array, steps: int) -> Array
 @functools.cache
 def _best_of_adam(width: int, starts: int) -> float:
     x, y = _curve()
-    draw = np.random.default_rng(1)
+    draw = np.random.default_rng(shifted(1))
     weights = draw.standard_normal((starts, 2, width)), draw.standard_normal((starts, width)) / np.sqrt(width)
     values = jax.vmap(lambda a, b: _adam((a, b), jnp.asarray(x), jnp.asarray(y), 20_000))(*map(jnp.asarray, weights))
     return float(jnp.min(values))
 
 
 def _curve() -> tuple[np.ndarray, np.ndarray]:
-    x = np.random.default_rng(0).standard_normal((12, 2))
+    x = np.random.default_rng(shifted(0)).standard_normal((12, 2))
     return x, np.sin(2 * x[:, 0]) + x[:, 1] ** 2
 
 
@@ -94,9 +95,8 @@ OPTIMUM = Claim(
     refuted_by="A value above the dual bound, or a lower one that Adam finds.",
     kind="exact recovery",
     source="The convex program and its dual",
-    tolerance="1e-8 for rounding after 5,000 steps, 1e-5 for Adam with 50 units: a prototype was nearer. The best of "
-    "six starts with 4 units was 0.4 higher there. In a first run ADMM ended at residuals of 1e-10, and the value was "
-    "1.7e-8 above the bound; since then it goes on to 1e-12.",
+    tolerance="1e-8 for rounding after 5,000 steps, 1e-5 for Adam with 50 units. In a first run ADMM ended at "
+    "residuals of 1e-10, and the value was 1.7e-8 above the bound; since then it goes on to 1e-12.",
     build=_few_examples,
     measure=_gaps,
     method={"options": {"patterns": "all"}},
@@ -113,7 +113,7 @@ OPTIMUM = Claim(
 def _tumors(scale: Scale, seeds: int) -> Built:
     """398 examples of the Wisconsin data to train on, 171 to test; the columns have mean 0 and variance 1."""
     x, y = load_breast_cancer(return_X_y=True)
-    order = np.random.default_rng(0).permutation(len(y))
+    order = np.random.default_rng(shifted(0)).permutation(len(y))
     x, y = np.asarray(x)[order], 2.0 * y[order] - 1
     x = (x - x[:398].mean(0)) / x[:398].std(0)
     return {"x": x, "y": y, "shuffled": False}, [Check("training examples", 398, "<=", len(y) - 100)]
@@ -122,7 +122,7 @@ def _tumors(scale: Scale, seeds: int) -> Built:
 def _accuracies(track: Track, x: Any, y: Any, shuffled: bool) -> Measured:
     """The accuracy on new examples after a few steps."""
     steps = [1, 2, 3, 6, 12, 25, 50]
-    targets = np.random.default_rng(0).permutation(y[:398]) if shuffled else y[:398]
+    targets = np.random.default_rng(shifted(0)).permutation(y[:398]) if shuffled else y[:398]
     models = [convex_relu(x[:398], targets, patterns=48, steps=n).model for n in track(steps, "runs")]
     right = [float(np.mean(np.sign(np.asarray(model(x[398:]))[:, 0]) == y[398:])) for model in models]
     return {"steps": steps, "accuracy": right}
@@ -145,8 +145,8 @@ FEW_STEPS = Claim(
     refuted_by="An accuracy below 0.95 on new examples of the breast cancer data after six steps.",
     kind="comparison",
     source="Abstract and experiments",
-    tolerance="A prototype had 0.965 from the first step on. The way in which patterns are drawn was chosen after a "
-    "first look at the data of these claims, so they are no independent test of it.",
+    tolerance="Regression baselines. The way in which patterns are drawn was chosen after a first run on the same "
+    "data.",
     build=_tumors,
     measure=_accuracies,
     method={"shuffled": False},
@@ -164,7 +164,7 @@ _RADIUS = 0.1
 
 def _quadrants(scale: Scale, seeds: int) -> Built:
     """Points of the plane, labeled by the sign of the product of their coordinates, which are at least 0.15."""
-    draw = np.random.default_rng(0)
+    draw = np.random.default_rng(shifted(0))
     x = draw.uniform(0.15, 1, (40, 2)) * draw.choice([-1.0, 1.0], (40, 2))
     y = np.sign(x[:, 0] * x[:, 1])
     apart = np.max(np.abs(x[y > 0][:, None] - x[y < 0]), axis=2)

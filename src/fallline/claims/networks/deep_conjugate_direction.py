@@ -99,8 +99,7 @@ POISSON = Claim(
     "less than 2 times with a disc.",
     kind="comparison",
     source="the paper's headline on 3-D fluid simulations, here in two dimensions",
-    tolerance="10, 15, 6, 2 and 1.3: a prototype of this size took 5 and 8 steps where conjugate gradients took 68 and "
-    "130; with a disc 10 and 17 against 51 and 93; and without memory 1.5 times as many.",
+    tolerance="Regression baselines.",
     build=_systems,
     measure=_steps,
     method={"learnt": True},

@@ -18,6 +18,8 @@ from ...networks.scene_network import FreeNet
 from ...problems.land_cover import few_labels, painted_scene
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..effects import Effects, difference
+from ..seeds import shifted
 
 __all__ = ["CLAIMS"]
 
@@ -100,7 +102,7 @@ def _mapped(seed: int, size: int) -> tuple[float, float]:
     """Accuracies of the network, and of a support vector machine on single pixels."""
     image, truth = painted_scene(seed)
     labels = few_labels(truth, 20, seed)
-    found = freenet(image, labels, size=size, steps=_SMALL_STEPS, held_out=0.0, key=seed)
+    found = freenet(image, labels, size=size, steps=_SMALL_STEPS, held_out=0.0, key=shifted(seed))
     return _right(found.labels, truth, labels), _right(_machine(image, labels, 1), truth, labels)
 
 
@@ -128,6 +130,11 @@ def _draw_gains(measured: Measured, axis: Any) -> None:
     axis.set_xticks(list(places))
 
 
+def _masks_help(measured: Measured, seeds: int) -> Effects:
+    masked, whole, _ = measured.values()
+    yield difference("accuracy gained by the masks", masked, whole, ">")
+
+
 MASKS = Claim(
     name="masks",
     statement="Stratified masks train the network better than all labels in each step.",
@@ -135,7 +142,7 @@ MASKS = Claim(
     "that of a support vector machine on single pixels.",
     kind="comparison",
     source="The paper's comparison of samplings, where training without masks did not converge; synthetic scenes here",
-    tolerance="From a prototype: 2 points gained, 7 above the machine.",
+    tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 4, Scale.FULL: 30},
     build=_scenes,
     measure=_gains,
@@ -147,6 +154,7 @@ MASKS = Claim(
     finding="The masks gain 2.4 points, but the network is 1.6 points above the machine, not 4. Training with all "
     "labels in each step did not diverge on any scene. In a first run the principal components of the bands all had "
     "variance 1, which enlarges noise: the masks gained 0.6 points then, and the network was 1.8 below the machine.",
+    effects=_masks_help,
 )
 
 
@@ -172,12 +180,12 @@ def _by_patches(network: Any, image: Float[Array, "bands n m"]) -> Array:
 
 
 def _image(scale: Scale, seeds: int) -> Built:
-    image = np.random.default_rng(0).standard_normal((30, 48, 48)).astype(np.float32)
+    image = np.random.default_rng(shifted(0)).standard_normal((30, 48, 48)).astype(np.float32)
     return {"image": image}, [Check("pixels", float(image[0].size), ">=", 2304.0)]
 
 
 def _times(track: Track, image: Any, whole: bool) -> Measured:
-    network = FreeNet(np.random.default_rng(0), len(image), 9, 16)
+    network = FreeNet(np.random.default_rng(shifted(0)), len(image), 9, 16)
     found: dict[str, list[float]] = {"map": [], "patches": []}
     for _ in track(range(3), "repeats"):
         for name, run in {"map": _whole if whole else _by_patches, "patches": _by_patches}.items():
@@ -197,8 +205,8 @@ SPEED = Claim(
     refuted_by="A ratio below 50 on 48 × 48 pixels, with patches of 16 × 16.",
     kind="comparison",
     source="The paper's comparison of inference times; each patch repeats the work of its neighbours",
-    tolerance="50: a patch has 256 pixels, and prototypes were 220 to 370 times faster. A first run, on 64 × 64 "
-    "pixels, took too long; the size was changed after that first look, the threshold was not.",
+    tolerance="Regression baselines. A patch has 256 pixels. A first run, on 64 × 64 pixels, took too long; the size "
+    "was changed after it, the threshold was not.",
     build=_image,
     measure=_times,
     method={"whole": True},

@@ -15,7 +15,9 @@ from jaxtyping import Array, PyTree
 from ...networks.global_magnitude_pruning import masked, prune
 from ...parts.dense import DenseNetwork, dense_network
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
+from ..effects import Effects, difference
 from ..network import split
+from ..seeds import shifted
 
 __all__ = ["CLAIMS"]
 
@@ -41,12 +43,12 @@ def _train(network: Any, mask: PyTree, pixels: Array, labels: Array, key: Array,
 @functools.cache
 def _dense(seed: int, sizes: tuple[int, ...], steps: int) -> tuple[DenseNetwork, float]:
     """A trained network and its accuracy, which the claim and its control share."""
-    draw = np.random.default_rng(seed)
+    draw = np.random.default_rng(shifted(seed))
     layers = [(draw.standard_normal((b, a)) * np.sqrt(2 / a), np.zeros(b)) for a, b in itertools.pairwise(sizes)]
     start = dense_network(jax.tree.map(np.float32, layers))
     (pixels, labels), _ = split(1200)
     every = jax.tree.map(lambda a: jnp.ones(a.shape, bool), start)
-    trained = _train(start, every, pixels, labels, jax.random.key(seed), steps)
+    trained = _train(start, every, pixels, labels, jax.random.key(shifted(seed)), steps)
     return trained, _accuracy(trained)
 
 
@@ -75,7 +77,7 @@ def _pruned(
         found["before"].append(accuracy)
         for name, given in (("accuracy", options), ("alternative", alternative)):
             pruned = prune(network, sparsity, **given)
-            after = _train(pruned.model, pruned.mask, pixels, labels, jax.random.key(seed), steps // 2)
+            after = _train(pruned.model, pruned.mask, pixels, labels, jax.random.key(shifted(seed)), steps // 2)
             found[name].append(_accuracy(after))
         found["count"].append(sum(int(jnp.sum(a != 0)) for a in after.weights))
     weights = sum(a * b for a, b in itertools.pairwise(sizes))
@@ -88,14 +90,18 @@ def _is_better(measured: Measured, margin: float) -> Checks:
     yield Check("weights too many after training on", float(max(measured["count"]) - measured["wanted"]), "<=", 0.0)
 
 
+def _gain(measured: Measured, seeds: int) -> Effects:
+    yield difference("accuracy gained", measured["accuracy"], measured["alternative"], ">")
+
+
 POOLED = Claim(
     name="pooled",
     statement="With 5% of the weights left, the largest of all layers together do better than the largest of each.",
     refuted_by="A mean accuracy after training on that is less than 5 points above that of equal shares.",
     kind="comparison",
     source="The comparison on image data; here handwritten digits and a dense network of 64-300-100-10",
-    tolerance="5 points: on Fashion-MNIST a prototype gained 12. The experiment was changed after a first run: it left "
-    "1%, 502 weights, with which both networks guessed.",
+    tolerance="Regression baselines. The experiment was changed after a first run: it left 1%, 502 weights, with "
+    "which both networks guessed.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 20},
     build=functools.partial(_tasks, sizes=WIDE, sparsity=0.95),
     measure=_pruned,
@@ -106,6 +112,7 @@ POOLED = Claim(
     precision=32,
     finding="On these small digits it is the other way round: 81% of the test digits are right, and 91% with equal "
     "shares. The first layer has few inputs and therefore the largest weights, so that the second keeps 139 of 30,000.",
+    effects=_gain,
 )
 
 MINIMUM = Claim(
@@ -115,7 +122,7 @@ MINIMUM = Claim(
     refuted_by="A mean accuracy after training on that is less than 4 points above that without a minimum.",
     kind="comparison",
     source="The minimum threshold; here handwritten digits and eight hidden layers of 64 units",
-    tolerance="4 points: on Fashion-MNIST a prototype gained 9.",
+    tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 20},
     build=functools.partial(_tasks, sizes=NARROW, sparsity=0.95),
     measure=_pruned,
@@ -126,6 +133,7 @@ MINIMUM = Claim(
     precision=32,
     finding="It holds in the mean over five seeds. It does not for the one seed of the smallest scale, where the "
     "minimum loses 18 points.",
+    effects=_gain,
 )
 
 CLAIMS = (POOLED, MINIMUM)

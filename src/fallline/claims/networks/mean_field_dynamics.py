@@ -15,6 +15,7 @@ from ...networks.mean_field_dynamics import mean_field_sgd
 from ...networks.mean_field_flow import mean_field_flow, radial_risk
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..seeds import shifted
 
 __all__ = ["CLAIMS"]
 
@@ -72,7 +73,7 @@ def _train(units: int, step_size: Array, contrast: float, seeds: int) -> tuple[A
         (w, _), risks = jax.lax.scan(record, (w, update.init(w)), jax.random.split(run, _RECORDS))
         return risks, jnp.linalg.norm(w, axis=1)
 
-    return jax.vmap(train)(jax.random.split(jax.random.key(0), seeds))
+    return jax.vmap(train)(jax.random.split(jax.random.key(shifted(0)), seeds))
 
 
 def _gaussians(scale: Scale, seeds: int) -> Built:
@@ -117,8 +118,8 @@ FOLLOWS = Claim(
     "weights whose mean or spread is off by more than 6%.",
     kind="comparison",
     source="The example of two centered Gaussians in 40 dimensions, Δ = 0.8; the flow is that for many dimensions",
-    tolerance="From a prototype: off by at most 0.044 with 400 units and 0.109 with 100; lengths off by 2%. A first "
-    "run had one seed, whose 400 lengths vary by 4% by chance, and missed the 6% with 7%; these are means over five.",
+    tolerance="Regression baselines. Means over five seeds; this was changed after a first run with one seed, whose "
+    "400 lengths vary by 4% by chance and missed the 6% with 7%.",
     seeds={Scale.SMOKE: 2, Scale.SMALL: 5, Scale.FULL: 20},
     build=_gaussians,
     measure=_follows,
@@ -168,7 +169,7 @@ PHASES = Claim(
     refuted_by="Different lengths at Δ = 0.2 or 0.4, or equal ones or a risk above 1e-6 at Δ = 0.5 or 0.6.",
     kind="exact recovery",
     source="The optimal distributions of the example of two centered Gaussians, in many dimensions",
-    tolerance="From a prototype, at the time 100.",
+    tolerance="Regression baselines. At the time 100.",
     build=_lengths,
     measure=_phases,
     method={"together": False},

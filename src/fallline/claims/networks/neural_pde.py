@@ -126,8 +126,8 @@ DESCENT = Claim(
     refuted_by="A rate that depends on the number of modes, or a norm above its bound.",
     kind="rate",
     source="The argument of the main theorem, as the abstract tells it; the equations are our own",
-    tolerance="A prototype had factors of 0.47 to 0.485 for η = 0.3. The bound is that of one step: the norm before, "
-    "plus η times its third power and the norm of the source.",
+    tolerance="Regression baselines. The bound is that of one step: the norm before, plus η times its third power and "
+    "the norm of the source.",
     build=_equations,
     measure=_descents,
     method={"preconditioned": True},
@@ -278,8 +278,8 @@ COMPARISON = Claim(
     refuted_by="An error above 1e-8, or Deep Ritz with an error of 0.01 before ours is there.",
     kind="comparison",
     source="Our own; the paper has no experiments",
-    tolerance="A prototype had an error of 2e-11 after 10 steps; Deep Ritz ended at 0.011 after 2 to 3 s. If it never "
-    "has 0.01, its whole time counts. Compiling does not count for it.",
+    tolerance="Regression baselines. If Deep Ritz never has an error of 0.01, its whole time counts. Compiling does "
+    "not count for it.",
     build=_one_equation,
     measure=_both,
     method={"width": 640},

@@ -15,6 +15,8 @@ from ...networks.neuron_birth_death import birth_death
 from ...networks.units import Outgoing, unit_potentials
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..effects import Effects, ratio
+from ..seeds import shifted
 
 __all__ = ["CLAIMS"]
 
@@ -65,7 +67,7 @@ def _standard(key: Array) -> dict[str, Array]:
 
 
 def _start(seed: int, clumped: bool) -> dict[str, Array]:
-    draw = np.random.default_rng(seed)
+    draw = np.random.default_rng(shifted(seed))
     y = -2 + 0.1 * draw.standard_normal(_UNITS) if clumped else draw.uniform(-2, 2, _UNITS)
     return {"c": jnp.float32(draw.standard_normal(_UNITS)), "y": jnp.float32(y)}
 
@@ -107,6 +109,11 @@ def _is_faster(measured: Measured) -> Checks:
         )
 
 
+def _lower_energy(measured: Measured, seeds: int) -> Effects:
+    ours, theirs = ([energies[100] for energies in measured[name]] for name in ("method", "alone"))
+    yield ratio("energy at step 1000 over that of gradient descent", ours, theirs, "<")
+
+
 FASTER = Claim(
     name="faster",
     statement="After 1000 steps on a mixture of three Gaussians birth–death dynamics has a fifth of the energy that "
@@ -114,7 +121,7 @@ FASTER = Claim(
     refuted_by="A seed with more than a fifth.",
     kind="comparison",
     source="The mixture of Gaussians, with n = 200 and steps of 0.01 as in the authors' notebook",
-    tolerance="From a prototype: 0.03 to 0.12.",
+    tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 20},
     build=functools.partial(_build, clumped=False),
     measure=_measure,
@@ -124,6 +131,7 @@ FASTER = Claim(
     judge=_is_faster,
     draw=_draw,
     precision=32,
+    effects=_lower_energy,
 )
 
 
@@ -142,8 +150,8 @@ CLUMPED = Claim(
     refuted_by="A seed where new units leave more than a tenth of the energy, or copies less than 0.9 of it.",
     kind="comparison",
     source="The bad start of the mixture of Gaussians: y ~ N(−2, 0.1²)",
-    tolerance="From a prototype: 0.02 to 0.04 with new units, 0.98 with copies. A first run had two thirds of the "
-    "authors' rate of births and deaths by mistake, and left 0.18.",
+    tolerance="Regression baselines. A first run had two thirds of the authors' rate of births and deaths by mistake, "
+    "and left 0.18.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 2, Scale.FULL: 20},
     build=functools.partial(_build, clumped=True),
     measure=_measure,

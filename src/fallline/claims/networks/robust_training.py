@@ -20,6 +20,7 @@ from ...parts.dense import DenseNetwork, dense_network
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import COLORS, curves
 from ..network import split
+from ..seeds import shifted
 
 __all__ = ["CLAIMS"]
 
@@ -39,14 +40,14 @@ def _network(seed: int, steps: int, radius: float, width: int = WIDTH) -> DenseN
 
     All widths have arrays of the same shapes, so that they share a program: further units have no weights, and stay so.
     """
-    draw, sizes = np.random.default_rng(seed), (64, width, width, 10)
+    draw, sizes = np.random.default_rng(shifted(seed)), (64, width, width, 10)
     layers = []
     for (a, b), most in zip(itertools.pairwise(sizes), itertools.pairwise((64, WIDTH, WIDTH, 10)), strict=True):
         weights = np.zeros(most[::-1], np.float32)
         weights[:b, :a] = draw.standard_normal((b, a)) * np.sqrt(2 / a)
         layers.append((weights, np.zeros(most[1], np.float32)))
     data = jax.tree.map(jnp.asarray, split(1200)[0])
-    return _train(dense_network(layers), data, jnp.float32(radius), jax.random.key(seed), jnp.asarray(steps))
+    return _train(dense_network(layers), data, jnp.float32(radius), jax.random.key(shifted(seed)), jnp.asarray(steps))
 
 
 @jax.jit
@@ -141,8 +142,7 @@ ROBUST = Claim(
     "or a weaker attack that breaks more.",
     kind="comparison",
     source="The tables on MNIST and CIFAR-10, here on digits of 8 × 8 pixels",
-    tolerance="From a prototype with 40 steps of constant length: 95.7% clean, 58% after one step and 44.8% after "
-    "attacks; without the training 98.1% and 0.2%.",
+    tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 10},
     build=_digits,
     measure=_attacked,
@@ -169,7 +169,7 @@ def _maxima(track: Track, steps: int, length: float, **_: Any) -> Measured:
     for name, radius in track({"trained on clean digits": 0.0, "trained under attack": RADIUS}.items(), "networks"):
         loss = Partial(_loss_of, _network(0, steps, radius), jnp.asarray(labels))
         attack = functools.partial(worst_inputs, loss, pixels, RADIUS, box=BOX, step_size=length)
-        reached = np.stack([attack(key=key)[1] for key in range(20)])
+        reached = np.stack([attack(key=shifted(key))[1] for key in range(20)])
         rise = np.mean(reached, axis=0) - np.asarray(loss(jnp.asarray(pixels)))
         rise = np.maximum(rise, 1e-6)  # nothing rose where all attacks stay at the input
         found[name] = {

@@ -8,6 +8,8 @@ import numpy as np
 
 from ...networks.sparse_relu_regression import sparse_relu
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
+from ..effects import Effects, ratio
+from ..seeds import shifted
 
 __all__ = ["CLAIMS"]
 
@@ -23,7 +25,7 @@ def _samples(scale: Scale, seeds: int) -> Built:
     steps = {Scale.SMOKE: 1000, Scale.SMALL: 3000, Scale.FULL: 6000}[scale]
     sets = []
     for seed in range(seeds):
-        draw = np.random.default_rng(seed)
+        draw = np.random.default_rng(shifted(seed))
         x = draw.uniform(-1, 1, (300, 10))
         sets.append((x, _function(x) + 0.3 * draw.standard_normal(len(x))))
     return {"sets": sets, "steps": steps}, [Check("examples for each weight", 300 / ALL, "<=", 1.0)]
@@ -34,7 +36,7 @@ def _errors(track: Track, sets: Any, steps: int, nonzeros: int) -> Measured:
     from sklearn.kernel_ridge import KernelRidge
     from sklearn.neighbors import KNeighborsRegressor
 
-    new = np.random.default_rng(1000).uniform(-1, 1, (2000, 10))
+    new = np.random.default_rng(shifted(1000)).uniform(-1, 1, (2000, 10))
     found: dict[str, list[float]] = {"sparse": [], "dense": [], "neighbours": [], "kernel": []}
     for x, y in track(sets, "data sets"):
         others = KNeighborsRegressor(5).fit(x, y), KernelRidge(kernel="rbf", gamma=0.1).fit(x, y)
@@ -50,6 +52,10 @@ def _is_better(measured: Measured) -> Checks:
     yield Check("error, relative to that of 5 nearest neighbours", means["sparse"] / means["neighbours"], "<=", 1.0)
 
 
+def _smaller_error(measured: Measured, seeds: int) -> Effects:
+    yield ratio("error over that with all weights", measured["sparse"], measured["dense"], "<")
+
+
 SPARSE = Claim(
     name="sparse",
     statement="With 160 of 2,121 weights the mean squared error on new points is at most 0.7 times that with all, from "
@@ -57,7 +63,7 @@ SPARSE = Claim(
     refuted_by="A larger error, on average over the data sets, or one above that of nearest neighbours.",
     kind="comparison",
     source="That sparsity, not the number of parameters, decides the error; function and sizes are our own",
-    tolerance="0.7: a prototype had 0.52. Kernel ridge regression is measured beside it and may be better.",
+    tolerance="Regression baselines. Kernel ridge regression is measured beside it and may be better.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 20},
     build=_samples,
     measure=_errors,
@@ -68,6 +74,7 @@ SPARSE = Claim(
     precision=32,
     finding="0.75 of the error of the dense network: 0.15, 0.29 and 0.29 beside 0.30, 0.38 and 0.30 for three data "
     "sets. Nearest neighbours have 0.31, kernel ridge regression 0.28.",
+    effects=_smaller_error,
 )
 
 CLAIMS = (SPARSE,)

@@ -25,6 +25,7 @@ from ...online.stream import play_stream
 from ...parts.prox import Ball
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..seeds import shifted
 
 __all__ = ["CLAIMS"]
 
@@ -106,7 +107,7 @@ def _at_rest(rounds: int, sigma: float, seeds: int) -> Float[np.ndarray, "seeds 
     """c + n_t with ‖c‖ = 0.4."""
     drawn = []
     for seed in range(seeds):
-        rng = np.random.default_rng(seed)
+        rng = np.random.default_rng(shifted(seed))
         drawn.append(0.4 * _sphere(rng) + sigma * _sphere(rng, rounds))
     return np.stack(drawn)
 
@@ -164,8 +165,8 @@ AT_REST = Claim(
     refuted_by="a regret above 0.3 D √(V + 4G² + 10L²) at any noise level, or one that changes with T without noise.",
     kind="bound",
     source="the theorem on convex functions, for independent draws",
-    tolerance="0.3: the prototype had at most 0.244, and the theorem a constant that is larger; 1 %: after the target "
-    "is reached nothing is lost.",
+    tolerance="Regression baselines. The theorem's constant is larger than 0.3. 1%: after the target is reached "
+    "nothing is lost.",
     seeds=SEEDS,
     build=_static,
     measure=_static_regrets,
@@ -187,7 +188,7 @@ def _jumping(scale: Scale, seeds: int) -> Built:
     rounds = LENGTHS[scale][1]
     targets, streams = {}, {}
     for segments in SEGMENTS:
-        rngs = [np.random.default_rng(seed) for seed in range(seeds)]
+        rngs = [np.random.default_rng(shifted(seed)) for seed in range(seeds)]
         places = np.stack([0.9 * _sphere(rng, segments) for rng in rngs])
         targets[segments] = np.repeat(places, -(-rounds // segments), axis=1)[:, :rounds]
         streams[segments] = targets[segments] + 0.1 * np.stack([_sphere(rng, rounds) for rng in rngs])
@@ -224,7 +225,7 @@ JUMPS = Claim(
     refuted_by="more than half of its regret with 16 places.",
     kind="comparison",
     source="the theorem on dynamic regret; noise 0.1",
-    tolerance="half: the prototype had 12.1 and 15.4 against 56.2.",
+    tolerance="Regression baselines.",
     seeds=SEEDS,
     build=_jumping,
     measure=_dynamic_regrets,
@@ -262,7 +263,7 @@ STRONGLY_CONVEX = Claim(
     refuted_by="more than half of its regret at σ = 1.",
     kind="comparison",
     source="the theorem on strongly convex functions: a regret of log T in place of √T",
-    tolerance="half: the prototype had 1.77 against 6.69, and 11.4 with the steps of the convex case.",
+    tolerance="Regression baselines.",
     seeds=SEEDS,
     build=_noisy,
     measure=_beside_descent,
@@ -287,7 +288,7 @@ def _two_classes(scale: Scale, seeds: int) -> Built:
     """Rows of norm 1 around u for one class and around −u for the other, and their labels."""
     data = []
     for seed in range(seeds):
-        rng = np.random.default_rng(seed)
+        rng = np.random.default_rng(shifted(seed))
         around = _sphere(rng) + 0.5 * _sphere(rng, ROUNDS)
         labels = rng.choice([-1.0, 1.0], ROUNDS)
         data.append((labels[:, None] * around / np.linalg.norm(around, axis=1, keepdims=True), labels))
@@ -318,8 +319,7 @@ EXP_CONCAVE = Claim(
     refuted_by="a larger regret of any stream.",
     kind="bound",
     source="the theorem on exp-concave functions",
-    tolerance="the bound itself. It is far from tight: in the prototype gradient descent had less regret, 7.2 against "
-    "46.6 after 2000 rounds.",
+    tolerance="The bound itself, which is far from tight.",
     seeds=SEEDS,
     build=_two_classes,
     measure=_logistic_regrets,
@@ -341,7 +341,7 @@ def _unfavorable(scale: Scale, seeds: int) -> Built:
     """Independent draws, and a target that is at two places in turn."""
     rounds = LENGTHS[scale][1]
     signs = (-1.0) ** np.arange(rounds)[:, None]
-    places = [_sphere(np.random.default_rng(seed), 2) for seed in range(seeds)]
+    places = [_sphere(np.random.default_rng(shifted(seed)), 2) for seed in range(seeds)]
     flipping = np.stack([0.4 * middle + 0.5 * signs * side for middle, side in places])
     streams = {"independent draws": _at_rest(rounds, 1.0, seeds), "a flipping target": flipping}
     return {"streams": streams}, _bounded(streams.values())
@@ -362,8 +362,7 @@ PRICE = Claim(
     refuted_by="more than 6 times its regret.",
     kind="comparison",
     source="beyond the paper, which has no experiments",
-    tolerance="6: the prototype had factors of 2 to 4, on other draws. The best step size is chosen afterwards, on the "
-    "same streams.",
+    tolerance="Regression baselines. The best step size is chosen afterwards, on the same streams.",
     finding="The factor is larger: after 4000 rounds 8.8 on independent draws and 31 on the flipping target. Which of "
     "the nine step sizes is best is only known afterwards; with the usual D/(G√t) the first factor is 1.7.",
     seeds=SEEDS,

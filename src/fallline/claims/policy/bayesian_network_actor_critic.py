@@ -19,6 +19,8 @@ from ...policy.gumbel_sinkhorn import straight_through
 from ...policy.tasks import coordination_game
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..effects import Effects, difference
+from ..seeds import shifted
 
 __all__ = ["CLAIMS"]
 
@@ -42,11 +44,12 @@ def _ascent(agents: int, graph: str, seeds: int, steps: int) -> dict[str, Any]:
     """The mean return along the runs and the Nash gaps at their ends, as shares of the best return."""
     game, solver = coordination_game(agents, graph), optimizer(optax.sgd, learning_rate=_step_size(agents))
     options: dict[str, Any] = {"steps": steps, "every": steps // 50, "stop": None, "progress": False}
-    runs = sweep(game, lambda key: game.start(key), solver, range(seeds), **options)
+    runs = sweep(game, lambda key: game.start(key), solver, list(map(shifted, range(seeds))), **options)
     best, ends = game.best_return(), jax.device_get(runs.x)
     return {
         "steps": runs.history["step"].tolist(),
         "returns": (-np.mean(runs.history["value"], axis=0) / best).tolist(),
+        "ends": (-np.asarray(runs.value) / best).round(5).tolist(),
         "gaps": [game.nash_gap(jax.tree.map(operator.itemgetter(seed), ends)) / best for seed in range(seeds)],
     }
 
@@ -77,6 +80,13 @@ def _draw(measured: Measured, *axes: Any) -> None:
         curves(axis, lines, runs["none"]["steps"], title=team, xlabel="step", ylabel="share of the best return")
 
 
+def _gain(measured: Measured, seeds: int) -> Effects:
+    for team, runs in measured.items():
+        yield difference(
+            f"{team}: gain as a share of the best return", runs["graph"]["ends"], runs["none"]["ends"], ">"
+        )
+
+
 EQUILIBRIA = Claim(
     name="better-equilibria",
     statement="Exact policy gradients reach a Nash equilibrium of the coordination game with or without a graph, and "
@@ -85,8 +95,8 @@ EQUILIBRIA = Claim(
     "4% of it.",
     kind="comparison",
     source="the convergence theorem and the tabular experiments",
-    tolerance="A prototype gained 6.8% and 7.4%, with median gaps of at most 0.05% and a largest one of 2.3%.",
-    seeds={Scale.SMOKE: 20, Scale.SMALL: 20, Scale.FULL: 200},
+    tolerance="Regression baselines.",
+    seeds={Scale.SMOKE: 20, Scale.SMALL: 100, Scale.FULL: 400},
     build=_games,
     measure=_fixed,
     method={"graph": "complete", "steps": 10_000},
@@ -97,6 +107,7 @@ EQUILIBRIA = Claim(
     panels=2,
     finding="The runs reach equilibria, and three agents gain 10.8%. Two gain only 1.6% on these 20 seeds, which are "
     "too few: a later run of 200 seeds gained 6.5% (0.993 of the best return against 0.929).",
+    effects=_gain,
 )
 
 EARLY = Claim(
@@ -106,7 +117,7 @@ EARLY = Claim(
     refuted_by="a gain below 4% of the best return.",
     kind="comparison",
     source="the tabular experiments, on a small budget",
-    tolerance="4%, as for fewer agents. A prototype lost 8%.",
+    tolerance="4%, as for fewer agents.",
     seeds={Scale.SMOKE: 6, Scale.SMALL: 20, Scale.FULL: 200},
     build=_games,
     measure=_fixed,
@@ -116,6 +127,7 @@ EARLY = Claim(
     judge=_gains,
     draw=_draw,
     finding="The complete graph starts more slowly: it has 0.66 of the best return where independent agents have 0.74.",
+    effects=_gain,
 )
 
 
@@ -152,7 +164,7 @@ def _annealing(agents: int, seeds: int) -> dict[str, Any]:
         (terms, edges), values = jax.lax.scan(step, (terms, closed), jnp.arange(_STEPS))
         return jnp.append(values[::80], value(terms, closed)), has_edges * jax.nn.sigmoid(edges)
 
-    draws = [np.random.default_rng(seed) for seed in range(seeds)]
+    draws = [np.random.default_rng(shifted(seed)) for seed in range(seeds)]
     terms = np.array([draw.normal(size=(agents + len(pairs), 2**agents, 2, 2)) for draw in draws])
     noise = np.array([draw.logistic(size=(_STEPS, len(pairs))) for draw in draws])
     runs, found = jax.jit(jax.vmap(run, (0, 0, None))), {}
@@ -160,6 +172,7 @@ def _annealing(agents: int, seeds: int) -> dict[str, Any]:
         values, chances = jax.device_get(runs(terms, noise, has_edges))
         returns = (-values.mean(axis=0) / game.best_return()).tolist()
         found[name] = {"steps": list(range(0, _STEPS + 1, 80)), "returns": returns, "density": float(chances.mean())}
+        found[name]["ends"] = (-values[:, -1] / game.best_return()).round(5).tolist()
     return found
 
 
@@ -175,8 +188,8 @@ ANNEALED = Claim(
     refuted_by="a gain below 4% of the best return after 4,000 steps.",
     kind="comparison",
     source="the experiments on annealing, here with exact gradients and a fixed order of the agents",
-    tolerance="4%, as for the complete graph. A prototype gained 6.1% with two agents and 0.3% with three.",
-    seeds={Scale.SMOKE: 16, Scale.SMALL: 16, Scale.FULL: 200},
+    tolerance="4%, as for the complete graph.",
+    seeds={Scale.SMOKE: 16, Scale.SMALL: 100, Scale.FULL: 200},
     build=_games,
     measure=_annealed,
     method={"graph": "annealed"},
@@ -187,6 +200,7 @@ ANNEALED = Claim(
     panels=2,
     finding="Two agents gain nothing (0.929 of the best return against 0.930), and three gain 2.0%. A later run of "
     "200 seeds gained 1.9% with either team: most of what the graph gains goes with it.",
+    effects=_gain,
 )
 
 
@@ -196,7 +210,7 @@ ANNEALED = Claim(
 def _trained(track: Track, seeds: int, sparsity: float) -> Measured:
     game, solver = coordination_game().environment(20), team_ppo(anneal=70, sparsity=sparsity)
     runs = [
-        bayesian_network_actor_critic(game, "learnt", solver, steps=100, every=5, key=seed, progress=False)
+        bayesian_network_actor_critic(game, "learnt", solver, steps=100, every=5, key=shifted(seed), progress=False)
         for seed in track(range(seeds), "seeds")
     ]
     return {name: [run.history[name].tolist() for run in runs] for name in ("total_reward", "density")}

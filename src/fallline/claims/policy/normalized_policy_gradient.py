@@ -18,6 +18,8 @@ from ...policy.rollout import PolicyProblem
 from ...policy.tasks import point_mass
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import COLORS
+from ..effects import Effects, difference, ratio
+from ..seeds import shifted
 from ..statistics import exponent
 
 __all__ = ["CLAIMS"]
@@ -37,7 +39,7 @@ def _wavy(x: Array) -> Array:
 
 def _oracles(scale: Scale, seeds: int) -> Built:
     @functools.cache
-    def values(method: str) -> list[float]:
+    def values(method: str) -> Any:
         update: Any = tracked_gradient(1.5, method, "paper")
 
         def step(carry: Any, key: Array) -> Any:
@@ -51,9 +53,11 @@ def _oracles(scale: Scale, seeds: int) -> Built:
 
         def run(seed: Array) -> Array:
             x = jnp.full(10, 3.0, float)
-            return jax.lax.scan(step, (x, update.init(x)), jax.random.split(jax.random.key(seed), _STEPS[-1]))[1]
+            return jax.lax.scan(step, (x, update.init(x)), jax.random.split(jax.random.key(shifted(seed)), _STEPS[-1]))[
+                1
+            ]
 
-        return np.mean(np.asarray(jax.jit(jax.vmap(run))(jnp.arange(seeds))), axis=0)[np.array(_STEPS) - 1].tolist()
+        return np.asarray(jax.jit(jax.vmap(run))(jnp.arange(seeds)))[:, np.array(_STEPS) - 1]
 
     x = np.linspace(1e-3, 30, 30_000)
     dominance = np.min((2 * x + 3 * np.sin(2 * x)) ** 2 / (2 * (x**2 + 3 * np.sin(x) ** 2)))
@@ -61,7 +65,8 @@ def _oracles(scale: Scale, seeds: int) -> Built:
 
 
 def _rates(track: Track, values: Any, ahead: str) -> Measured:
-    return {name: values(ahead if name == "n-pg-igt" else name) for name in track(_SLOPES, "methods")}
+    each = {name: values(ahead if name == "n-pg-igt" else name) for name in track(_SLOPES, "methods")}
+    return {**{name: found.mean(axis=0) for name, found in each.items()}, "each seed": each}
 
 
 def _are_ordered(measured: Measured) -> Checks:
@@ -73,10 +78,19 @@ def _are_ordered(measured: Measured) -> Checks:
 
 
 def _draw_rates(measured: Measured, axis: Any) -> None:
-    for color, (name, values) in zip(COLORS, measured.items(), strict=False):
+    for color, name in zip(COLORS, _SLOPES, strict=False):
+        values = measured[name]
         axis.loglog(_STEPS, values, "o-", color=color, label=f"{name}, slope {exponent(_STEPS, values):.2f}")
     axis.set(xlabel="steps", ylabel="mean value above the minimum")
     axis.legend()
+
+
+def _within_the_bounds(measured: Measured, seeds: int) -> Effects:
+    """The theorems bound the value above the minimum by T^−1/2 and T^−2/5, up to constants and logarithms."""
+    each = {name: np.asarray(found, float) for name, found in measured["each seed"].items()}
+    for name, bound in (("n-harpg", -0.5), ("n-pg-igt", -0.4)):
+        yield difference(f"{name}: slope", [exponent(_STEPS, values) for values in each[name]], 0.0, "<", bound)
+        yield ratio(f"{name}: final value over momentum's", each[name][:, -1], each["momentum"][:, -1], "<")
 
 
 RATES = Claim(
@@ -87,8 +101,7 @@ RATES = Claim(
     kind="rate",
     source="the convergence theorems: the direction's error falls like t^−1/2, t^−2/5 and t^−1/3, and near this "
     "minimum the value like its square",
-    tolerance="Slopes within 0.15 of a prototype's −1.08, −0.84 and −0.68 (in theory −1, −0.8 and −0.67); the "
-    "prototype's factor was 19.",
+    tolerance="Regression baselines. In theory the slopes are −1, −0.8 and −0.67.",
     seeds=_SEEDS,
     build=_oracles,
     measure=_rates,
@@ -98,7 +111,8 @@ RATES = Claim(
     judge=_are_ordered,
     draw=_draw_rates,
     finding="The order holds: the slopes are −0.90, −0.83 and −0.66, and momentum ends 22 times higher than N-PG-IGT. "
-    "But the slope of N-HARPG is 0.18 from the prototype's, where 0.15 was allowed; it is 0.10 from the theory's −1.",
+    "But the slope of N-HARPG is 0.18 from the baseline, where 0.15 was allowed; it is 0.10 from the theory's −1.",
+    effects=_within_the_bounds,
 )
 
 
@@ -121,7 +135,15 @@ def _returns(method: str, seeds: int, episodes: int, baseline: bool) -> dict[str
     sizes = (0.1, 0.25, 0.5, 1.5, 5.0) if rule.normalizes else (0.001, 0.003, 0.01, 0.03, 0.1)
     steps = episodes // 2 if rule.uses_hessian else episodes
     solvers = [policy_gradient(size, method, "paper", baseline=baseline) for size in sizes]
-    runs = sweep(problem, _Gains(jnp.zeros(2)), solvers, range(seeds), steps=steps, every=steps, progress=False)
+    runs = sweep(
+        problem,
+        _Gains(jnp.zeros(2)),
+        solvers,
+        list(map(shifted, range(seeds))),
+        steps=steps,
+        every=steps,
+        progress=False,
+    )
     returns = -np.asarray(runs.value)
     best = int(np.argmax(returns.mean(axis=1)))
     return {"step size": sizes[best], "returns": returns[best].tolist()}
@@ -155,9 +177,15 @@ def _draw_returns(measured: Measured, axis: Any) -> None:
 
 _CHANGED = (
     "The experiment was changed after a first look, at which the plain method had 12.9, N-PG-IGT 12.7 and N-HARPG "
-    "10.1: the mass now reacts without delay, as the prototype's did, and each grid of step sizes was extended by one "
+    "10.1: the mass now reacts without delay, and each grid of step sizes was extended by one "
     "where a best size lay at its end."
 )
+
+
+def _earns_more(measured: Measured, seeds: int) -> Effects:
+    (_, ours), (other, theirs), *_ = measured.items()
+    yield difference(f"return minus that of {other}", ours["returns"], theirs["returns"], ">")
+
 
 POINT_MASS = Claim(
     name="point-mass",
@@ -166,7 +194,7 @@ POINT_MASS = Claim(
     refuted_by="a lower mean, or a worst run that is less than 1 above the plain method's worst.",
     kind="comparison",
     source="the paper's experiments, on a smaller task",
-    tolerance="0 and 1; a prototype had means of 14.2 and 13.6, and worst runs of 13.8 and 10.8. " + _CHANGED,
+    tolerance="Regression baselines. " + _CHANGED,
     seeds=_SEEDS,
     build=_mass,
     measure=_compare,
@@ -179,8 +207,9 @@ POINT_MASS = Claim(
     ],
     draw=_draw_returns,
     precision=32,
-    finding="N-PG-IGT earns 14.2, as in the prototype, and 13.5 at worst. But the plain method, with steps that "
-    "shrink like t^−2/3, earns 14.5, and 13.9 at worst.",
+    finding="N-PG-IGT earns 14.2, and 13.5 at worst. But the plain method, with steps that shrink like t^−2/3, earns "
+    "14.5, and 13.9 at worst.",
+    effects=_earns_more,
 )
 
 HESSIAN = Claim(
@@ -190,7 +219,7 @@ HESSIAN = Claim(
     refuted_by="a lower mean return at the best of five step sizes.",
     kind="comparison",
     source="the sample complexities Õ(ε^−2) and Õ(ε^−2.5), which promise this for large budgets only",
-    tolerance="None: the means are compared. A prototype had 12.7 against 14.2. " + _CHANGED,
+    tolerance="None: the means are compared. " + _CHANGED,
     seeds=_SEEDS,
     build=_mass,
     measure=_compare,
@@ -202,6 +231,7 @@ HESSIAN = Claim(
     precision=32,
     finding="N-HARPG earns 12.3, at the smallest step size tried, and HARPG 12.8, against 14.2: the Hessian term is "
     "too noisy. A baseline lifts N-HARPG to 14.9; in a separate run it lifted N-PG-IGT to 15.1.",
+    effects=_earns_more,
 )
 
 CLAIMS = (RATES, POINT_MASS, HESSIAN)

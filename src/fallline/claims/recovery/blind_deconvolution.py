@@ -14,6 +14,7 @@ from ...recovery.deconvolution.bilinear import Pair, pair_distance
 from ...recovery.deconvolution.blind_deconvolution import blind_deconvolution
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import COLORS, curves
+from ..seeds import shifted
 
 __all__ = ["CLAIMS", "complex_normal", "relative_misfits", "units"]
 
@@ -52,7 +53,7 @@ def _one_frequency(rng: np.random.Generator, k: int, m: int) -> Any:
 
 def _recovered(k: int, m: int, seed: int, kind: Filters, steps: int) -> tuple[float, Any]:
     """The relative error of h xᵀ for K = N, and what was found."""
-    rng = np.random.default_rng(seed)
+    rng = np.random.default_rng(shifted(seed))
     codes, x = complex_normal(rng, m, k), units(complex_normal(rng, k))
     h = kind(rng, k, m)
     data = np.fft.ifft(np.fft.fft(h, m) * np.fft.fft(codes @ x))
@@ -98,8 +99,8 @@ DIMENSION_FREE = Claim(
     refuted_by="a relative error above 1e-10 after 300 steps, or medians of the steps more than a quarter apart.",
     kind="exact recovery",
     source="Ma, Wang, Chi and Chen, Theorem 3 and its simulation: Gaussian codes, m = 10 K, K = N, η = 0.5",
-    tolerance="1e-10 in 300 steps, and a quarter: a prototype took 180 steps for both sizes. A first version, in which "
-    "a halved step size did not grow back, missed it for one signal of twenty.",
+    tolerance="Regression baselines. The method was changed after a first run, in which a halved step size did not "
+    "grow back and one signal of twenty was missed.",
     seeds={Scale.SMOKE: 3, Scale.SMALL: 10, Scale.FULL: 10},
     build=_sizes,
     measure=_growth,
@@ -157,8 +158,8 @@ INCOHERENCE = Claim(
     refuted_by="a success rate below 95 % for one of the first two, or above 5 % for the last.",
     kind="comparison",
     source="the theorem's condition m ≳ μ² max(K, N) log⁹ m, at K = N = 50, m = 500",
-    tolerance="a relative error of 1e-8 within 1000 steps; the prototype had 8 of 8, 8 of 8 and 0 of 8. An incoherence "
-    "of 25 is half of the largest possible.",
+    tolerance="Regression baselines. Found means a relative error of 1e-8 within 1000 steps. An incoherence of 25 is "
+    "half of the largest possible.",
     seeds={Scale.SMOKE: 3, Scale.SMALL: 20, Scale.FULL: 100},
     build=_kinds,
     measure=_by_kind,
@@ -207,7 +208,7 @@ def _camera(scale: Scale, seeds: int) -> Built:
 def _photographs(track: Track, image: Any, seeds: int, masks: Callable[..., Any]) -> Measured:
     measured: dict[str, Any] = {"error of the photograph": [], "error of the shake": [], "misfit": []}
     for seed in track(range(seeds), "shakes"):
-        rng = np.random.default_rng(seed)
+        rng = np.random.default_rng(shifted(seed))
         path, codes = shake(rng, 15), masks(rng, 12, *image.shape)
         data = np.fft.irfft2(np.fft.rfft2(path, image.shape) * np.fft.rfft2(codes * image), image.shape)
         found = blind_deconvolution(codes, data, (15, 15), steps=100)
@@ -225,7 +226,7 @@ PHOTOGRAPH = Claim(
     refuted_by="a relative error of either above 1e-4 after 100 steps.",
     kind="exact recovery",
     source="Bahmani and Romberg's setting, by gradient descent: 128 × 128 pixels, a shake within 15 × 15",
-    tolerance="1e-4 in 100 steps: a prototype did that for nine shakes of nine.",
+    tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 10, Scale.FULL: 50},
     build=_camera,
     measure=_photographs,

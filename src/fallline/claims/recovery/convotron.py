@@ -92,8 +92,7 @@ OVERLAPPING = Claim(
     "above 0.9 at a smaller one.",
     kind="exact recovery",
     source="Theorem 1 and the comparison with SGD",
-    tolerance="1e-4 and 5e-3: the prototype had 1e-6 and 1.3e-3. 0.9: every step size must have moved "
-    "towards the filter.",
+    tolerance="Regression baselines. 0.9: every step size must have moved towards the filter.",
     seeds={Scale.SMOKE: 3, Scale.SMALL: 10, Scale.FULL: 100},
     build=_layers,
     measure=_errors,

@@ -1,8 +1,7 @@
 """Joint alignment: exact labels from differences that are mostly wrong, near the limit of what any method can do.
 
-The thresholds were fixed before the first run of this code. Those for ten labels come from a prototype. After a first
-run the method got several starts: from a single one, the images of the digit 5 were 0.7 % farther from their mean than
-before.
+After a first run the method got several starts: from a single one, the images of the digit 5 were 0.7 % farther from
+their mean than before.
 """
 
 from __future__ import annotations
@@ -18,6 +17,8 @@ from ...problems.digits import SIDE, digits
 from ...recovery.synchronization.joint_alignment import joint_alignment
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..effects import Effects, difference
+from ..seeds import shifted
 
 __all__ = ["CLAIMS"]
 
@@ -29,7 +30,7 @@ def _limit(n: int, m: int, share: float) -> float:
 
 def _draw_pairs(n: int, m: int, share: float, right: float, seed: int) -> tuple[Any, Any, Any, Any]:
     """Labels, and for a share of the pairs differences that are right with this probability and else uniform."""
-    rng = np.random.default_rng((n, m, round(1000 * share), round(1e6 * right), seed))
+    rng = np.random.default_rng(shifted((n, m, round(1000 * share), round(1e6 * right), seed)))
     x = rng.integers(m, size=n)
     i, j = np.triu_indices(n, 1)
     known = rng.random(len(i)) < share
@@ -57,7 +58,7 @@ def _near_the_limit(seeds: int, times: Sequence[float]) -> Built:
 
 def _spectral(i: Any, j: Any, y: Any, seed: int) -> Int[np.ndarray, " n"]:
     """Labels from one column of the leading part of L, by dense eigenvectors for each frequency."""
-    column, item = np.zeros((ITEMS, LABELS)), np.random.default_rng(seed).integers(ITEMS)
+    column, item = np.zeros((ITEMS, LABELS)), np.random.default_rng(shifted(seed)).integers(ITEMS)
     for k in range(1, LABELS // 2 + 1):
         block = np.zeros((ITEMS, ITEMS), complex)
         block[i, j] = np.exp(-2j * np.pi * k * y / LABELS)
@@ -74,7 +75,7 @@ def _recovered(track: Track, drawn: Mapping[float, Any], refined: bool) -> Measu
         found = measured[f"{times}"] = {"start": [], "end": [], "steps": []}
         for seed, (x, i, j, y) in enumerate(runs):
             start = _spectral(i, j, y, seed) if times == MIDDLE or not refined else None
-            end = joint_alignment(i, j, y, LABELS, key=seed) if refined else None
+            end = joint_alignment(i, j, y, LABELS, key=shifted(seed)) if refined else None
             found["start"].append(None if start is None else _mismatch(start, x, LABELS))
             found["end"].append(_mismatch(end.x, x, LABELS) if end else found["start"][-1])
             found["steps"].append(int(end.status.step) if end else 0)
@@ -107,8 +108,7 @@ EXACT = Claim(
     refuted_by="fewer than 9 of 10 exact answers at 1.5 times the limit.",
     kind="exact recovery",
     source="Chen and Candès (2018), Theorem 1 and its experiments",
-    tolerance="The prototype, 4 trials, was exact in all at 1.5 times the limit and in none at 0.8. The theorem has "
-    "exact recovery at 1.005 times the limit, for large n.",
+    tolerance="Regression baselines. The theorem has exact recovery at 1.005 times the limit, for large n.",
     seeds={Scale.SMOKE: 10, Scale.SMALL: 20, Scale.FULL: 200},
     build=lambda scale, seeds: _near_the_limit(
         seeds, (LOW, HIGH) if scale is Scale.SMOKE else (LOW, 0.8, 1.0, MIDDLE, HIGH, 2.0)
@@ -122,13 +122,19 @@ EXACT = Claim(
     draw=_draw_exact,
 )
 
+
+def _fewer_wrong(measured: Measured, seeds: int) -> Effects:
+    found = measured[f"{MIDDLE}"]
+    yield difference("share of wrong labels minus that of the spectral start", found["end"], found["start"], "<")
+
+
 REFINED = Claim(
     name="refinement",
     statement="At 1.2 times the limit, the power method leaves at most a tenth of the spectral start's wrong labels.",
     refuted_by="more than a tenth of the wrong labels.",
     kind="comparison",
     source="Chen and Candès (2018), the experiments",
-    tolerance="10: in the prototype, 4 trials, the share of wrong labels fell from .145 to .0025.",
+    tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 10, Scale.SMALL: 20, Scale.FULL: 200},
     build=lambda scale, seeds: _near_the_limit(seeds, (MIDDLE,)),
     measure=_recovered,
@@ -139,6 +145,7 @@ REFINED = Claim(
     precision=32,
     finding="An eighth is left: the wrong labels fall from 5.1 % to 0.6 %. The search is not to blame for these: in "
     "all 20 runs the answer agrees with at least as many pairs as the true labels do.",
+    effects=_fewer_wrong,
 )
 
 
@@ -167,7 +174,8 @@ def _success(
         for t in times:
             runs = [_draw_pairs(ITEMS, m, share, t * limit, seed) for seed in range(seeds)]
             ends = [
-                _mismatch(joint_alignment(i, j, y, m, starts=1, key=s).x, x, m) for s, (x, i, j, y) in enumerate(runs)
+                _mismatch(joint_alignment(i, j, y, m, starts=1, key=shifted(s)).x, x, m)
+                for s, (x, i, j, y) in enumerate(runs)
             ]
             rates.setdefault(name, []).append(float(np.mean(np.equal(ends, 0))))
     return {"times": list(times), "rates": rates}
@@ -186,8 +194,7 @@ PHASES = Claim(
     refuted_by="an exact answer at 0.6 times the limit, or fewer than 9 of 10 at twice the limit, for any m and p.",
     kind="exact recovery",
     source="Chen and Candès (2018), Theorems 1 and 2, and the figure of success rates",
-    tolerance="0 and 0.9 are those of the prototype for m = 10, p = 1, where all runs at twice the limit were exact. "
-    "One start, as in the paper.",
+    tolerance="Regression baselines. One start, as in the paper.",
     seeds={Scale.SMOKE: 10, Scale.SMALL: 10, Scale.FULL: 100},
     build=_grid,
     measure=_success,
@@ -216,7 +223,7 @@ def _shifted(scale: Scale, seeds: int) -> Built:
     images = {}
     for digit in (3, 4) if scale is Scale.SMOKE else range(10):  # for some others the control does as well
         straight = pixels[labels == digit][:100].reshape(-1, SIDE, SIDE)
-        shifts = np.random.default_rng(digit).integers(SIDE, size=100)
+        shifts = np.random.default_rng(shifted(digit)).integers(SIDE, size=100)
         images[f"{digit}"] = straight, _turned(straight, shifts), shifts
     return {"images": images}, [Check("images of each digit", min(len(s) for s, _, _ in images.values()), ">=", 100)]
 

@@ -22,6 +22,7 @@ from ...recovery.low_rank.matrix_completion import completion_problem, matrix_co
 from ...recovery.structures import Factors, product_distance
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..seeds import shifted
 from ..statistics import first_below
 from .watched import Watched, WatchedState
 
@@ -39,7 +40,7 @@ def _projections(scale: Scale, seeds: int) -> Built:
     n, r, p = SIZES[scale]
     truths: list[Any] = []
     for seed in range(seeds):
-        rng = np.random.default_rng(seed)
+        rng = np.random.default_rng(shifted(seed))
         u = np.linalg.qr(rng.standard_normal((n, r)))[0]
         # All pairs i < j are (a, a + d mod n) for d = 1, 2, …; as many entries for each seed, so that one compiles.
         pairs = rng.choice(n * (n - 1) // 2, round(p * n * (n - 1) / 2), replace=False, shuffle=False)
@@ -129,9 +130,7 @@ EXACT = Claim(
     refuted_by="an error above 1e-9, an entry off by over 1e-8 of the largest, or a row over three times as long.",
     kind="exact recovery",
     source="Section V-C and its figure; Ma, Wang, Chi and Chen (2018), Theorem 2 (three norms, constant step size)",
-    tolerance="The prototype, one seed, took 423 steps at n = 1000, r = 10 and 428 at n = 500, r = 5, to 1e-10, from "
-    "starts with errors .51 and .57. All seeds must pass. 10 s, without compiling, leave room for slow machines: dense "
-    "masks took 3.2 s.",
+    tolerance="Regression baselines. All seeds must pass. The 10 s exclude compilation.",
     seeds={Scale.SMOKE: 2, Scale.SMALL: 5, Scale.FULL: 3},
     build=_projections,
     measure=_completed,
@@ -152,7 +151,7 @@ def _rectangles(scale: Scale, seeds: int) -> Built:
     """Factors of 300 × 200 matrices of rank 4, and masks of a fifth of the entries."""
     pairs: list[Any] = []
     for seed in range(seeds):
-        rng = np.random.default_rng(seed)
+        rng = np.random.default_rng(shifted(seed))
         truth = Factors(*(jnp.asarray(rng.standard_normal((size, 4))) for size in (300, 200)))
         mask = np.zeros(60_000, bool)
         mask[rng.choice(60_000, 12_000, replace=False)] = True
@@ -179,7 +178,7 @@ LEAST_SQUARES = Claim(
     refuted_by="a seed with a relative error above 1e-10 after 40 sweeps.",
     kind="rate",
     source="Section V-C (alternating minimization); the sizes are ours",
-    tolerance="The prototype, one seed, took 23 sweeps; 40 leave room for slower seeds.",
+    tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 3, Scale.SMALL: 10, Scale.FULL: 10},
     build=_rectangles,
     measure=_sweeps,
@@ -201,7 +200,7 @@ LEAST_SQUARES = Claim(
 def _scene(scale: Scale, seeds: int) -> Built:
     """Pixels by bands (at `smoke` every fourth pixel), and a mask of the known fifth for each seed."""
     matrix = indian_pines().reshape(-1, 200)[:: 4 if scale is Scale.SMOKE else 1]
-    masks = [np.random.default_rng(seed).random(matrix.shape) < 0.2 for seed in range(seeds)]
+    masks = [np.random.default_rng(shifted(seed)).random(matrix.shape) < 0.2 for seed in range(seeds)]
     singular = np.sqrt(np.linalg.eigvalsh(matrix.T @ matrix)[::-1])
     best = float(np.sqrt(np.sum(singular[3:] ** 2) / np.sum(singular**2)))
     return {"matrix": matrix, "masks": masks}, [
@@ -234,8 +233,8 @@ INDIAN_PINES = Claim(
     refuted_by="a relative error of the hidden entries above 0.05.",
     kind="bound",
     source="Section V-C (alternating minimization); the data set is ours",
-    tolerance="0.05: the prototype measured .0437, where the best fit of rank 3 to the whole scene has .0395 and the "
-    "means of the columns .143.",
+    tolerance="Regression baselines. The best fit of rank 3 to the whole scene has .0395, and the means of the "
+    "columns have .143.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 10},
     build=_scene,
     measure=_unseen,

@@ -149,8 +149,7 @@ RECOVERY = Claim(
     refuted_by="a seed among those at m = 6 n r that is not recovered, or more than one in ten at m = 4 n r.",
     kind="exact recovery",
     source="Sections III and V (local linear convergence from m of order n r; landscape without spurious minima)",
-    tolerance="10 of 10 at m = 480 and 9 of 10 at m = 320. A prototype in NumPy with one seed needed 298 and 254 steps "
-    "at m = 480, and 674 and 623 at m = 320, where the step limit is 2000.",
+    tolerance="Regression baselines. At m = 320 the step limit is 2000.",
     seeds={Scale.SMOKE: 3, Scale.SMALL: 10, Scale.FULL: 3},
     build=_enough,
     measure=_recovered,
@@ -217,8 +216,7 @@ CONDITION = Claim(
     refuted_by="mean steps that differ by over 20% with scaled gradients, or grow less than eightfold without.",
     kind="rate",
     source="Section III (1 − c/κ for gradient descent); Tong, Ma and Chi (2021) for scaled gradients",
-    tolerance="20% and 8, on means over the seeds. A prototype in NumPy with one seed took 69, 309, 1011 steps at "
-    "κ = 1, 5, 20, and with the scaled gradient 58, 58, 61.",
+    tolerance="Regression baselines. Means over the seeds.",
     seeds={Scale.SMOKE: 3, Scale.SMALL: 10, Scale.FULL: 3},
     build=_conditioned,
     measure=_steps,

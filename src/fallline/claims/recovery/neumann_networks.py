@@ -15,6 +15,7 @@ from ...recovery.learned.gram import Gram
 from ...recovery.learned.neumann_networks import Restorer, Unrolled, neumann_networks
 from ...recovery.operators import Dense
 from ..claim import Built, Check, Claim, Measured, Scale, Track
+from ..seeds import shifted
 
 __all__ = ["CLAIMS"]
 
@@ -23,7 +24,7 @@ ETA, BLOCKS = 0.3, 6
 
 def _subspace(scale: Scale, seeds: int) -> Built:
     """Orthonormal rows X, and signals Uc of one subspace."""
-    rng = np.random.default_rng(0)
+    rng = np.random.default_rng(shifted(0))
     x, u = np.linalg.qr(rng.standard_normal((20, 10)))[0].T, np.linalg.qr(rng.standard_normal((20, 3)))[0]
     signals = rng.standard_normal((seeds, 3)) @ u.T
     seen = float(np.linalg.svd(x @ u, compute_uv=False)[-1])
@@ -76,7 +77,7 @@ FORMS = {
 
 def _matrix(task: str) -> Float[np.ndarray, "m 64"]:
     if task == TASKS[0]:
-        return np.random.default_rng(0).standard_normal((16, SIDE**2)) / 4
+        return np.random.default_rng(shifted(0)).standard_normal((16, SIDE**2)) / 4
     inside = np.zeros((SIDE, SIDE), bool)
     inside[2:6, 2:6] = True
     return np.eye(SIDE**2)[~inside.ravel()]
@@ -85,9 +86,9 @@ def _matrix(task: str) -> Float[np.ndarray, "m 64"]:
 @functools.cache
 def _trained(task: str, form: str, steps: int) -> tuple[Restorer, Any]:
     matrix, (pixels, _) = _matrix(task), digits()
-    y = pixels @ matrix.T + 0.01 * np.random.default_rng(1).standard_normal((len(pixels), len(matrix)))
+    y = pixels @ matrix.T + 0.01 * np.random.default_rng(shifted(1)).standard_normal((len(pixels), len(matrix)))
     name, blocks = FORMS[form]
-    return neumann_networks(matrix, y, pixels, form=name, blocks=blocks, steps=steps), y
+    return neumann_networks(matrix, y, pixels, form=name, blocks=blocks, steps=steps, key=shifted(0)), y
 
 
 def _digits(scale: Scale, seeds: int) -> Built:
@@ -145,8 +146,7 @@ DIGITS = Claim(
     "network applied once.",
     kind="comparison",
     source="the table of experiments; scikit-learn's digits in the place of CIFAR-10",
-    tolerance="2 dB and −0.1 dB: a prototype was 2.6 to 2.9 dB above the Wiener filter, and 0.05 to 0.24 dB above the "
-    "network applied once.",
+    tolerance="Regression baselines.",
     build=_digits,
     measure=_gains,
     control={"steps": 0},

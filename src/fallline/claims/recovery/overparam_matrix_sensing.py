@@ -156,8 +156,8 @@ SYMMETRY = Claim(
     refuted_by="a slope of log error over log t outside of [−1.1, −0.85], at any k > r and any seed.",
     kind="rate",
     source="Theorem on the lower bound Ω(1/t²) of the squared error",
-    tolerance="A rate of 1/t is a slope of −1. A prototype in NumPy measured −.99 (A = Id, k = 4 and 8) and −.96 "
-    "(Gaussian, k = 3 and 5), with the bend of the first steps still in it; hence the unequal margins.",
+    tolerance="Regression baselines. A rate of 1/t is a slope of −1; the margins are unequal since the fit includes "
+    "the bend of the first steps.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 5},
     build=lambda scale, seeds: _build(scale, seeds, {"A = Id": (4, 8), "Gaussian": (3, 5)}),
     measure=_symmetric,
@@ -263,10 +263,8 @@ CHANGE = Claim(
     "than 35% between α = .5 and .1, or are less than ten times that at α = .1 without it; a product that moved.",
     kind="rate",
     source="Theorems on asymmetric descent (exp(−Ω(η α² t))) and on the one-step modification (exp(−Ω(η β² t)))",
-    tolerance="30%, 35%, a factor of 10, and 1e-12 for the product. A NumPy prototype with one seed measured ratios "
-    "of 6.4 (k = 4) and 5.9 (k = 8) where α² predicts 6.25; rates after the change of .020 and .026 at the worst β, "
-    "and from 14 to 200 times those at α = .1 without it. Geometric means over the seeds. The ratio is judged where "
-    "every entry is measured.",
+    tolerance="Regression baselines. α² predicts a ratio of 6.25. Geometric means over the seeds. The ratio is judged "
+    "where every entry is measured.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 5},
     build=_changing,
     measure=_rates,

@@ -25,6 +25,7 @@ from ...recovery.problem import Recovery
 from ...recovery.starts import start
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..seeds import shifted
 
 __all__ = ["CLAIMS"]
 
@@ -51,7 +52,7 @@ def _draw(key: Array, rows: int, m: Any, n: int) -> tuple[Dense, Float[Array, " 
 def _grid(scale: Scale, seeds: int) -> Built:
     """Coordinates, the numbers of measurements over them, and how many signals."""
     n = 100 if scale is Scale.SMOKE else 200
-    op, _ = _draw(jax.random.key(0), int(MOST * n), int(MOST * n), n)
+    op, _ = _draw(jax.random.key(shifted(0)), int(MOST * n), int(MOST * n), n)
     off = abs(float(jnp.mean(op.matrix**2)) - 1) / float(np.sqrt(2 / op.matrix.size))
     return {"n": n, "ratios": RATIOS[scale], "trials": seeds}, [
         Check("|mean square of the entries of A − 1|, in standard errors", off, "<=", 4),
@@ -87,7 +88,7 @@ def _cell(name: str, n: int, m: int, trials: int) -> dict[str, float]:
     """The share of the signals that are found, and the median error of the start."""
     few = n >= 200 and m <= 3 * n  # where a run takes longer than another compilation
     run = _runs(name, n, 3 * n if few else 6 * n)
-    begun, ended = run(jnp.int32(m), jax.random.split(jax.random.key(0), trials))
+    begun, ended = run(jnp.int32(m), jax.random.split(jax.random.key(shifted(0)), trials))
     return {"rate": float(np.mean(np.asarray(ended) <= 1e-5)), "start": float(np.median(begun))}
 
 
@@ -127,8 +128,7 @@ MEASUREMENTS = Claim(
     refuted_by="at m = 2.5 n a share beyond the method's bound, at m = 6 n one below 95%; starts in another order.",
     kind="comparison",
     source="Wang, Giannakis and Eldar (2016), success rates over m/n; Chi, Lu and Chen (2019), starts",
-    tolerance="A success is an error of at most 1e-5 within 600 steps, 1500 of Wirtinger flow. The prototype found, "
-    "at m = 2.5 n, 0, 0.25, 1 and 1 of eight signals, and all at m = 6 n.",
+    tolerance="Regression baselines. A success is an error of at most 1e-5 within 600 steps, 1500 of Wirtinger flow.",
     seeds={Scale.SMOKE: 20, Scale.SMALL: 20, Scale.FULL: 100},
     build=_grid,
     measure=_rates,
@@ -152,7 +152,7 @@ def _photograph(scale: Scale, seeds: int) -> Built:
         side = 64 if scale is Scale.SMOKE else 128
         top, left = ((size - side) // 2 for size in grey.shape)
         grey = grey[top : top + side, left : left + side]
-    op = coded_diffraction(jax.random.key(0), grey.shape, PATTERNS)
+    op = coded_diffraction(jax.random.key(shifted(0)), grey.shape, PATTERNS)
     identity = jnp.max(jnp.abs(op.adjoint(op.mv(jnp.asarray(grey))) / (grey.size * PATTERNS) - grey))
     return {"image": jnp.asarray(grey), "draws": seeds}, [
         Check("A*A off nL times the identity, at the image", float(identity), "<=", 1e-12)
@@ -173,7 +173,7 @@ def _recovered(op: CodedDiffraction, image: Array, key: Array) -> dict[str, Any]
 def _photographed(track: Track, image: Array, draws: int, masked: bool) -> Measured:
     runs = []
     for seed in track(range(draws), "draws of the masks"):
-        masks, first = jax.random.split(jax.random.key(seed))
+        masks, first = jax.random.split(jax.random.key(shifted(seed)))
         op = coded_diffraction(masks, image.shape, PATTERNS)
         runs.append(_recovered(op if masked else CodedDiffraction(jnp.ones_like(op.masks)), image, first))
     return {"pixels": image.size, "runs": runs}
@@ -207,11 +207,11 @@ PHOTOGRAPH = Claim(
     kind="exact recovery",
     source="Chen and Candès (2015), the experiment on coded diffraction; their figures are recalled: 0.4773 after the "
     "start, 2e-5 after 50 steps on a larger photograph. Here it is the middle of scikit-learn's, of a temple",
-    tolerance="The prototype's start was off by 0.470 and its end by 3.9e-9; without truncation its start was off by "
-    "1.12. The eigenvalue of the signal is 2 mean(y), that of the largest measurement about (1 + ln(m)/L) mean(y): "
-    "they are equal at m = e^L = 163,000, a little below the m = 197,000 here, and which is larger depends on the "
-    "masks; so the start without truncation is judged by the worst of the draws, and on smaller images not at all. "
-    "That was settled after three other draws, whose starts without truncation were off by 0.50, 1.18 and 0.54.",
+    tolerance="Regression baselines. The eigenvalue of the signal is 2 mean(y), that of the largest measurement about "
+    "(1 + ln(m)/L) mean(y): they are equal at m = e^L = 163,000, a little below the m = 197,000 here, and which is "
+    "larger depends on the masks; so the start without truncation is judged by the worst of the draws, and on smaller "
+    "images not at all. That was settled after three other draws, whose starts without truncation were off by 0.50, "
+    "1.18 and 0.54.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 1},
     build=_photograph,
     measure=_photographed,

@@ -1,7 +1,4 @@
-"""Randomly initialized phase retrieval: how long a random start takes, and what its first steps follow.
-
-The thresholds were fixed before the first run of this code; those on lengths and deviations come from a prototype.
-"""
+"""Randomly initialized phase retrieval: how long a random start takes, and what its first steps follow."""
 
 from __future__ import annotations
 
@@ -21,7 +18,9 @@ from ...recovery.problem import Recovery
 from ...recovery.starts import random
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import COLORS, curves
-from ..statistics import first_below, fit_line
+from ..effects import Effect, Effects
+from ..seeds import shifted
+from ..statistics import binomial_interval, first_below, fit_line, interval
 
 __all__ = ["CLAIMS"]
 
@@ -30,7 +29,7 @@ STEP_SIZE, RATIO, FEW = 0.1, 10.0, 1.5  # η, m/n, and the control's m/n
 
 def _trial(n: int, ratio: float, seed: int) -> tuple[Recovery, Array, Array]:
     """Gaussian measurements of a signal of norm 1, the signal, and a random start."""
-    rows, drawn, begin = jax.random.split(jax.random.fold_in(jax.random.key(seed), n), 3)
+    rows, drawn, begin = jax.random.split(jax.random.fold_in(jax.random.key(shifted(seed)), n), 3)
     signal = jax.random.normal(drawn, (n,))
     signal = signal / jnp.linalg.norm(signal)
     op = gaussian_measurements(rows, int(ratio * n), n)
@@ -104,6 +103,18 @@ def _draw_stages(measured: Measured, paths: Any, stages: Any) -> None:
     stages.set(xlabel="n", ylabel="steps to 0.1 (●), and on to 1e-6 (■)", ylim=(0, None))
 
 
+def _slower_than_root(measured: Measured, seeds: int) -> Effects:
+    """The theorem has no constants: most runs arrive, in a number of steps that grows more slowly than √n."""
+    first, second = measured["stage one"], measured["stage two"]
+    runs = [(int(n), a, b) for n in first for a, b in zip(first[n], second[n], strict=True)]
+    arrived = [(n, a + b) for n, a, b in runs if b is not None]
+    within = binomial_interval(len(arrived), len(runs))
+    yield Effect("share of the runs that arrive", len(arrived) / len(runs), ">", 0.5, within)
+    if len(arrived) > 2 and len({n for n, _ in arrived}) > 1:
+        line = fit_line(*np.log(arrived).T)
+        yield Effect("exponent of the steps in n", line.slope, "<", 0.5, interval(line.slope, line.slope_error))
+
+
 STAGES = Claim(
     name="stages",
     statement="From a random start gradient descent with a constant step arrives at ±x*: after a first stage of "
@@ -112,9 +123,9 @@ STAGES = Claim(
     "a first stage that is explained better by √n than by log n.",
     kind="rate",
     source="the main theorem, and the figure of the numerical experiments with m = 10n and η = 0.1",
-    tolerance="Every one of at least 24 runs must arrive (a prototype took at most 288 steps). Median second stages "
-    "within 10% of each other (prototype: 167 to 170 for n = 100 … 1000). Lines in log n and in √n have as many "
-    "parameters; a log-likelihood ratio of 2 is where the worse of two models is commonly taken to be refuted.",
+    tolerance="Regression baselines. Every one of at least 24 runs must arrive. Median second stages within 10% of "
+    "each other. Lines in log n and in √n have as many parameters; a log-likelihood ratio of 2 is where the worse of "
+    "two models is commonly taken to be refuted.",
     finding="At m = 10n a few random starts in a hundred linger for hundreds of steps near an almost stationary point "
     "across the signal, of norm 0.9: at this scale one of 27 (n = 500, seed 5) arrives after 1272 steps only. In runs "
     "of 3000 steps, all of 260 starts arrive; within 400 steps 98 of 100 at n = 100, 98 of 100 at n = 200 and 56 of 60 "
@@ -128,6 +139,7 @@ STAGES = Claim(
     judge=_logarithmic,
     draw=_draw_stages,
     panels=2,
+    effects=_slower_than_root,
 )
 
 
@@ -180,9 +192,9 @@ EVOLUTION = Claim(
     refuted_by="a median deviation of β_t beyond 15% at t = 5 or 30% at t = 10, at n = 500 and m = 10n.",
     kind="bound",
     source="the approximate state evolution",
-    tolerance="The theorem bounds the perturbations by O(1/log n) for m of order n log¹³ n, without constants. At "
-    "m = 10n a prototype had 11.6% and 22.9%; 34% at t = 15, so that longer tracking is not claimed. α_t is not "
-    "judged: its start is random and small, and it deviates by a factor of 8 in unlucky runs.",
+    tolerance="Regression baselines. The theorem bounds the perturbations by O(1/log n) for m of order n log¹³ n, "
+    "without constants. At m = 10n the deviation is about 34% at t = 15, so that longer tracking is not claimed. α_t "
+    "is not judged: its start is random and small, and it deviates by a factor of 8 in unlucky runs.",
     seeds={Scale.SMOKE: 8, Scale.SMALL: 20, Scale.FULL: 200},
     build=_tracked,
     measure=_evolutions,

@@ -1,7 +1,6 @@
 """Robust PCA: exact recovery on the paper's generator, and a hyperspectral scene under salt.
 
-The prototype drew errors independently, so that some rows had more of them than α; here every row and column has
-exactly its share, as the theorem asks.
+Every row and column has exactly its share α of the errors, as the theorem asks.
 """
 
 from __future__ import annotations
@@ -98,7 +97,7 @@ EXACT = Claim(
     refuted_by="a relative error above 1e-8 after 300 steps, for any seed.",
     kind="exact recovery",
     source="Theorem 1 and the simulations: factors N(0, 1/d), errors uniform on ±5r/d",
-    tolerance="1e-8 within 300 steps: the prototype reached 1e-10 in 74 steps at 10 % and in 149 at 20 %, d = 500.",
+    tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 2, Scale.SMALL: 5, Scale.FULL: 5},
     build=_generated,
     measure=_recoveries,
@@ -158,7 +157,7 @@ SCENE = Claim(
     refuted_by="a relative error above 0.06.",
     kind="comparison",
     source="beyond the paper, whose videos are not at hand; Indian Pines, 60 × 60 pixels",
-    tolerance="0.06: the best matrix of rank 3 has 0.031; the prototype, with errors drawn independently, had 0.050.",
+    tolerance="Regression baselines. The best matrix of rank 3 has 0.031.",
     build=_salted,
     measure=_denoised,
     method={"low_rank": _robust},

@@ -23,6 +23,8 @@ from ...recovery.starts import signs
 from ...recovery.structures import PSD
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..effects import Effects, ratio
+from ..seeds import shifted
 
 __all__ = ["CLAIMS"]
 
@@ -33,12 +35,12 @@ DECAYS = {1e-1: 0.985, 1e-2: 0.9867, 1e-3: 0.9884, 1e-4: 0.9901, 1e-5: 0.9918}  
 
 def _measured(scale: Scale, seed: int, m: int) -> tuple[np.random.Generator, Operator, Any, Any, tuple[int, ...]]:
     """A generator, an operator, X* and its measurements, and the ranks r' to try: r, some more, and d."""
-    rng = np.random.default_rng(seed)
+    rng = np.random.default_rng(shifted(seed))
     d, r = (200, 5) if scale is Scale.FULL else (30, 3)
     basis = np.linalg.qr(rng.standard_normal((d, r)))[0]
     truth = basis @ basis.T
     if scale is Scale.FULL:
-        op: Operator = structured_sensing(jax.random.key(seed), 20 * d * r, (d, d))
+        op: Operator = structured_sensing(jax.random.key(shifted(seed)), 20 * d * r, (d, d))
     else:
         op = Dense(jnp.asarray(rng.standard_normal((m, d * d))), (d, d))
     return rng, op, truth, np.asarray(op.mv(jnp.asarray(truth))), (r, 10, d)
@@ -53,7 +55,7 @@ def _unit(op: Operator) -> float:
 def _run(op: Operator, y: Array, rank: int, loss: Loss, solver: Solver, alpha: Any, truth: Array) -> Any:
     """Relative error and mean absolute misfit at the end, from a small start."""
     problem = Recovery(op, y, PSD(rank), loss)
-    x0 = alpha * signs(problem, jax.random.key(0))
+    x0 = alpha * signs(problem, jax.random.key(shifted(0)))
     x = loop.run(problem, x0, solver, steps=1500, stop=None, record=()).x
     found = x @ x.T
     return jnp.linalg.norm(found - truth) / jnp.linalg.norm(truth), jnp.mean(jnp.abs(op.mv(found) - y))
@@ -81,7 +83,7 @@ def _with_outliers(scale: Scale, seeds: int) -> Built:
         rng, op, truth, clean, ranks = _measured(scale, seed, 900)
         where, values = rng.random(clean.size), 10 * _unit(op) * rng.standard_normal(clean.size)
         runs.append((op, {p: jnp.asarray(clean + np.where(where < p, values, 0)) for p in SHARES}, truth, ranks))
-        worst = max(worst, float(sign_rip(op, 3, key=jax.random.key(seed), samples=10).max()))
+        worst = max(worst, float(sign_rip(op, 3, key=jax.random.key(shifted(seed)), samples=10).max()))
     return {"runs": runs}, [Check("Sign-RIP at random matrices of rank 3, largest deviation", worst, "<=", 1.0)]
 
 
@@ -126,6 +128,11 @@ def _draw_errors(measured: Measured, ranks: Any, starts: Any) -> None:
     starts.set(xlabel="size of the start α", title="p = 0.3, no bound on the rank")
 
 
+def _robust(measured: Measured, seeds: int) -> Effects:
+    *_, widest = measured["by rank"]["p = 0.3"].values()
+    yield ratio("30% outliers, largest rank: error over that of least squares", widest, measured["least squares"], "<")
+
+
 OUTLIERS = Claim(
     name="outliers",
     statement="With gross outliers on 10 % and 30 % of the measurements and from a small start, the error does not "
@@ -135,8 +142,7 @@ OUTLIERS = Claim(
     "times from α = 1e-2 to 1e-4; one above 1e-3, or above a thousandth of that of least squares, at 30 %.",
     kind="comparison",
     source="the theorems on outliers, and the experiments on over-parameterization and on the size of the start",
-    tolerance="The prototype (d = 30, r = 3, m = 900, outliers N(0, 10²), one instance) had equal digits at r' = 10 "
-    "and 30, 8.7e-3 at α = 1e-2 and 3.1e-4 at 1e-4, and 1.8 to 2.1 for least squares.",
+    tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 2},
     build=_with_outliers,
     measure=_errors,
@@ -146,6 +152,7 @@ OUTLIERS = Claim(
     judge=_robust,
     draw=_draw_errors,
     panels=2,
+    effects=_robust,
 )
 
 
@@ -192,6 +199,10 @@ def _draw_noise(measured: Measured, axis: Any) -> None:
     axis.legend(frameon=False)
 
 
+def _nearer(measured: Measured, seeds: int) -> Effects:
+    yield ratio("error over that from a large start", measured["error"], measured["error from a large start"], "<")
+
+
 NOISE = Claim(
     name="noise",
     statement="With Gaussian noise and no bound on the rank, the method from a small start ends nearer to the signal "
@@ -199,11 +210,10 @@ NOISE = Claim(
     refuted_by="for any seed an error above half of that from a large start, or a lower misfit than there.",
     kind="comparison",
     source="the theorem on Gaussian noise, and its experiment",
-    tolerance="The prototype (d = 30, r = 3, r' = 30, m = 450, σ = 0.1, one instance) had 0.034 against 0.11, with f = "
-    "0.038 at the latter and 0.079 at the signal.",
+    tolerance="Regression baselines.",
     finding="The large start fits the noise for every seed: its misfit is 0.040 to 0.047 where the small start has "
-    "0.062 to 0.069. But it loses less than in the prototype, whose instance had 0.11: over five seeds the errors are "
-    "0.066 to 0.084 against 0.032 to 0.038 from the small start. The ratio is 0.39 to 0.52, above a half for one seed.",
+    "0.062 to 0.069. Over five seeds the errors are 0.066 to 0.084 against 0.032 to 0.038 from the small start. The "
+    "ratio is 0.39 to 0.52, above a half for one seed.",
     seeds={Scale.SMOKE: 2, Scale.SMALL: 5, Scale.FULL: 2},
     build=_with_noise,
     measure=_from,
@@ -212,6 +222,7 @@ NOISE = Claim(
     differs="a start of size α = 1",
     judge=_not_fitted,
     draw=_draw_noise,
+    effects=_nearer,
 )
 
 CLAIMS = (OUTLIERS, NOISE)

@@ -14,6 +14,9 @@ from scipy.optimize import minimize
 from ...structure import OrderLoss, notears_topo
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..effects import Effect, Effects, difference
+from ..seeds import shifted
+from ..statistics import binomial_interval
 
 __all__ = ["CLAIMS"]
 
@@ -24,7 +27,7 @@ Instance = tuple[Float[np.ndarray, "n d"], Float[np.ndarray, "d d"], Any]
 
 def _instance(d: int, edges: int, seed: int) -> Instance:
     """A table, its weights, ±[0.5, 2] on random pairs, and an order in which they lead forward; errors N(0, 1)."""
-    draw = np.random.default_rng([d, seed])
+    draw = np.random.default_rng(shifted([d, seed]))
     order, weights = draw.permutation(d), np.zeros((d, d))
     first, last = np.triu_indices(d, 1)
     chosen = draw.choice(len(first), edges, replace=False)
@@ -70,7 +73,9 @@ def _found(track: Track, instances: Sequence[Instance], own_units: bool) -> Meas
     """Losses above that of the true order, and how many edges are wrong."""
     rows = []
     for seed, (table, weights, order) in enumerate(track(instances, "graphs")):
-        units = 10 ** np.random.default_rng(seed).uniform(-1, 1, len(order)) if own_units else np.ones(len(order))
+        units = (
+            10 ** np.random.default_rng(shifted(seed)).uniform(-1, 1, len(order)) if own_units else np.ones(len(order))
+        )
         given = table * units
         found = notears_topo(given, threshold=0)
         true = OrderLoss(np.cov(given.T, bias=True)).loss(order)
@@ -95,6 +100,14 @@ def _is_found(measured: Measured) -> Checks:
     yield Check("what TOPO gains on NOTEARS", float(np.min(gains)), ">=", 0)
 
 
+def _lower_scores(measured: Measured, seeds: int) -> Effects:
+    yield difference("loss minus that of the true order", measured["TOPO"], 0.0, "<", 1e-3)
+    wins = int(np.sum(np.less(measured["TOPO"], measured["NOTEARS"])))  # a sign test: the gains are very skewed
+    yield Effect(
+        "share of graphs with a lower loss than NOTEARS", wins / seeds, ">", 0.5, binomial_interval(wins, seeds)
+    )
+
+
 RECOVERY = Claim(
     name="random-graphs",
     statement="From a random order TOPO finds a graph whose score is at least as good as that of the true order, "
@@ -103,8 +116,8 @@ RECOVERY = Claim(
     "of 0.3 and more, or a graph of NOTEARS with a larger loss after TOPO.",
     kind="exact recovery",
     source="the experiments on random graphs with linear relations and equal variances of the errors",
-    tolerance="0.001 and 0: the prototype was 0.0001 to 0.0005 below the true order, without a wrong edge.",
-    seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 20},
+    tolerance="Regression baselines.",
+    seeds={Scale.SMOKE: 1, Scale.SMALL: 8, Scale.FULL: 20},
     build=lambda scale, seeds: _built(*((10, 20) if scale is Scale.SMOKE else (20, 80)), seeds),
     measure=_found,
     method={"own_units": False},
@@ -122,6 +135,7 @@ RECOVERY = Claim(
         ylabel="loss above the true order's",
         yscale="symlog",
     ),
+    effects=_lower_scores,
 )
 
 
@@ -131,7 +145,7 @@ RECOVERY = Claim(
 def _of_many(track: Track, instances: Sequence[Instance], best_places: bool) -> Measured:
     above = []
     for seed, (table, _, order) in enumerate(track(instances, "graphs")):
-        start = None if best_places else np.random.default_rng(seed).permutation(len(order))
+        start = None if best_places else np.random.default_rng(shifted(seed)).permutation(len(order))
         true = OrderLoss(np.cov(table.T, bias=True)).loss(order)
         above.append(notears_topo(table, start=start).fit.loss - true)
     return {"above": above}
@@ -144,7 +158,7 @@ MANY = Claim(
     refuted_by="a loss more than 0.1 above that of the regressions in the true order, which is about 47.",
     kind="comparison",
     source="beyond the paper, whose searches start from a random order or from another method's graph",
-    tolerance="0.1: the prototype was below the true order, and without these moves 27 to 128 above it.",
+    tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 20},
     build=lambda scale, seeds: _built(100, 400, seeds),
     measure=_of_many,

@@ -73,8 +73,7 @@ GAUSSIANS = Claim(
     refuted_by="an error above 5% of the variance, or less than 20 times below that without the gap.",
     kind="comparison",
     source="the experiments on synthetic data",
-    tolerance="A prototype with the same network and number of steps had errors of 1% with the gap and 170% to 240% "
-    "without.",
+    tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 2, Scale.FULL: 3},
     build=_gaussians,
     measure=_measure,

@@ -99,16 +99,15 @@ RANDOM = _claim(
     _random,
     "On random costs",
     "100 times",
-    "15 steps and a factor of 100: a prototype took 7 Newton steps after 20 updates, where Sinkhorn's algorithm took "
-    "14,585 updates; its error must be 10 times the tolerance, so that it is not just about to end.",
+    "Regression baselines. The error of Sinkhorn's algorithm must be 10 times the tolerance, so that it is not just "
+    "about to end.",
 )
 IMAGES = _claim(
     "images",
     _images,
     "Between the pixels of two images",
     "5 times",
-    "15 steps and a factor of 5: a prototype took 8 Newton steps after 200 updates, where 1,500 updates alone had an "
-    "error of 3e-4.",
+    "Regression baselines.",
 )
 
 CLAIMS = (RANDOM, IMAGES)

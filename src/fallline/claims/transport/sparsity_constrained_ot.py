@@ -75,7 +75,7 @@ BETWEEN = Claim(
     kind="invariance",
     source="the dual and semi-dual problems, and the propositions on their values",
     tolerance="Entries are counted. 1e-8 is 1e-7 of the value, where the solver stops; 1e-4 between dual and "
-    "semi-dual, since both have kinks at their maximum: a prototype had differences below 1e-5.",
+    "semi-dual, since both have kinks at their maximum.",
     build=_clouds,
     measure=_measure,
     method={"constrained": True},
@@ -161,7 +161,7 @@ ROUTER = Claim(
     refuted_by="a token without an expert, or less than 98% of the affinity that exact transport has.",
     kind="comparison",
     source="the experiments with mixtures of experts",
-    tolerance="Tokens are counted. 98%: a prototype that solved to the end had 99.9%, and here are ten steps.",
+    tolerance="Regression baselines. Tokens are counted.",
     build=_tokens,
     measure=_route,
     method={"transported": True},
