@@ -13,7 +13,7 @@ SHELL  := /bin/bash
 # A Ctrl-C in the middle of an installation must not leave a stamp behind.
 .DELETE_ON_ERROR:
 .PHONY: help demo test test-slow test-all test-torch check lint types contracts docs bench clean \
-        release-check docs-executed claims test-oldest test-newest
+        release-check docs-executed claims evidence evidence-check test-oldest test-newest
 .DEFAULT_GOAL := help
 
 help:  ## This list
@@ -107,7 +107,14 @@ docs: .venv/docs.stamp  ## The documentation, without running its examples, into
 
 # ---- what must hold before a release ----------------------------------------------------------
 
-release-check: docs-executed claims test-oldest test-newest  ## The four targets below; about two hours on two cores
+evidence: .venv/dev.stamp  ## Measure the evidence of every method whose code has changed; hours, and resumable
+	@$(BIN)/fallline claim --stale --commit || [ $$? -eq 6 ]
+
+release-check: docs-executed claims test-oldest test-newest evidence-check  ## The five targets below; about two hours on two cores
+
+evidence-check: .venv/dev.stamp  ## Fail if any evidence was measured on other code than this
+	@$(BIN)/python -c "import sys; from fallline.claims.evidence import stale_methods; stale = stale_methods(); \
+	    sys.exit('Stale evidence; run make evidence: ' + ', '.join(stale) if stale else 0)"
 
 docs-executed: .venv/docs.stamp  ## The documentation with the outputs of its examples
 	@$(call SPHINX,cache)

@@ -17,7 +17,8 @@ from pathlib import Path
 import fallline
 from fallline import parts
 from fallline.claims import drawing
-from fallline.claims.evidence import claims_of, committed, is_stale, source_hash
+from fallline.claims.evidence import claims_of, committed, source_hash
+from fallline.claims.labels import label, outcome
 from fallline.claims.registry import catalog
 from fallline.report import figures, findings
 
@@ -95,12 +96,8 @@ def picture(row):
 def method(row, found, guide):
     """The page of one method: what it is for, how to call it, what its module says, its functions, its evidence."""
     summary, _, description = row.description().partition("\n\n")
-    verdicts = [claim["verdict"] for claim in found["claims"]] if found else []
-    facts = [
-        f"Claims: [{verdicts.count('reproduced')} of {len(verdicts)} reproduced](#claims)."
-        if found
-        else "No evidence yet."
-    ]
+    facts = [f"A {row.use}. Largest run: {row.largest_run}."]
+    facts.append(f"Result: [{label(row, found)}](#claims)." if found else "No evidence yet.")
     if row.source.arxiv:
         facts.append(f"Paper: [arXiv {row.source.arxiv}](https://arxiv.org/abs/{row.source.arxiv}).")
     if guide:
@@ -128,9 +125,8 @@ I have {row.have}.
         yield f".. autofunction:: fallline.{row.room}.{name}\n   :no-index:\n\n"
     yield "```\n"
     if found:
-        stale = " The code has changed since." if is_stale(row) else ""
         versions = ", ".join(f"{name} {version}" for name, version in found["versions"].items())
-        yield f"\n## Claims\n\nMeasured with {versions}; {found['device']}.{stale}\n"
+        yield f"\n## Claims\n\n{headline(row, found)}\nMeasured with {versions}; {found['device']}.\n"
         yield from (claim_section(row, claim) for claim in found["claims"])
     yield f"\n## Source\n\n```bibtex\n{row.source.bibtex()}\n```\n"
 
@@ -158,17 +154,40 @@ RELATION = {"<=": "≤", ">=": "≥"}
 MET = {True: "met", False: "**missed**", None: "open"}
 
 
+def headline(row, found):
+    """The paper's main statement, what was found of it, and both scales."""
+    return f"""Headline
+: {row.headline.statement}
+
+Result
+: **{label(row, found)}** ([what that means](../claims.md))
+
+The paper's scale
+: {row.headline.paper_scale}
+
+Our scale
+: {row.headline.our_scale}
+
+Code checked against
+: {row.checked_against}
+"""
+
+
 def claim_section(row, claim):
     """One claim: what it says, what was measured, and the control."""
     seeds = f"{claim['seeds']} seed" + ("s" if claim["seeds"] != 1 else "")
     figure = f"{row.id}/{claim['name']}.svg"
     shown = f"![{claim['name']}]({figure})" if (METHODS / figure).exists() else ""
     finding = f"What we found: {claim['finding']}" if claim["finding"] else ""
+    effects = "".join(f"- {findings.effect_in_words(effect)}\n" for effect in claim.get("effects", ()))
     return f"""
-### {claim["name"]}: {claim["verdict"]}
+### {claim["name"]} ({row.role(claim["name"])}): {outcome(row, claim)}
 
 ````{{markdown}}
 {claim["statement"]}
+
+{effects}
+{findings.revision_in_words(row, claim)}
 
 {shown}
 
@@ -235,14 +254,27 @@ def cards(rows):
 
 
 def evidence():
-    """A table of all methods with the verdicts on their claims."""
-    yield "\n| method | claims |\n|---|---|\n"
-    for row in catalog().values():
-        names = {}
-        for claim in (committed(row.id) or {"claims": []})["claims"]:
-            names.setdefault(claim["verdict"], []).append(claim["name"])
-        verdicts = "<br>".join(f"**{verdict}**: {', '.join(claims)}" for verdict, claims in names.items())
-        yield f"| [{row.title}](methods/{row.id}.md) | {verdicts or 'no evidence yet'} |\n"
+    """How many methods have each label; then all methods, with their headline's result and their other claims."""
+    stored = {name: committed(name) for name in catalog()}
+    labels = [str(label(row, stored[row.id])) for row in catalog().values()]
+    counts = sorted(((labels.count(name), name) for name in set(labels)), reverse=True)
+    yield f"\n\nOf {len(labels)} methods: {', '.join(f'{count} *{name}*' for count, name in counts)}.\n"
+    yield "\n| method | label | the paper's scale | our scale | other claims that did not hold | version |\n"
+    yield "|---|---|---|---|---|---|\n"
+    for row, result in zip(catalog().values(), labels, strict=True):
+        found = stored[row.id] or {"claims": [], "versions": {}}
+        main = [claim for claim in found["claims"] if claim["name"] in row.headline.claims]
+        marks = "†" * any(claim["kind"] == "comparison" and not has_interval(claim) for claim in main)
+        marks += "‡" * any(claim["name"] in row.revised and "confirmation" not in claim for claim in main)
+        others = [claim for claim in found["claims"] if claim not in main]
+        missed = ", ".join(claim["name"] for claim in others if outcome(row, claim) not in ("reproduced", "passed"))
+        cells = [f"[{row.title}](methods/{row.id}.md) ({row.use})", f"**{result}** {marks}", row.headline.paper_scale]
+        yield f"| {' | '.join([*cells, row.headline.our_scale, missed, found['versions'].get('fallline', '')])} |\n"
+
+
+def has_interval(claim):
+    """Whether a claim was judged by confidence intervals."""
+    return bool(claim.get("effects")) or all(check["interval"] for check in claim["checks"])
 
 
 def interface():

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import threading
 import time
+from importlib import metadata
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -129,7 +130,7 @@ def test_reports_go_to_a_folder_for_each_method(run, claims, folder):
     assert {path.name for path in (folder / "r").iterdir()} == {"diffgrad", "perturbed-gradient-descent"}
     assert {path.name for path in (folder / "r/diffgrad").iterdir()} == {"index.html", "evidence.json", "one.svg"}
     page = (folder / "r/diffgrad/index.html").read_text()
-    assert "1 of 2 claims reproduced, at the scale small." in page
+    assert "This run is at the scale small." in page and "two (secondary): not seen at this scale" in page
     assert "fallline claim diffgrad <span>--scale</span> small" in page
     found = json.loads((folder / "r/diffgrad/evidence.json").read_text())
     assert found["verdict"] == "not reproduced" and found["claims"][0]["measured"]["curve"] == [3, 2, 1]
@@ -140,10 +141,29 @@ def test_committed_evidence_is_what_list_shows(run, claims, folder):
     assert "diffGrad (transformation): no evidence" in run("list").out
     assert run("claim", "diffgrad", "--commit", "--quiet") == (0, "", "")
     assert [path.name for path in (folder / "package/evidence").iterdir()] == ["diffgrad.json"]
-    assert "diffGrad (transformation): reproduced\n" in run("list").out
-    claims(claim(value=2.0))
-    assert run("claim", "diffgrad", "--commit", "--quiet").code == 6
-    assert "diffGrad (transformation): not reproduced\n" in run("list").out
+    version = metadata.version("fallline")
+    assert f"diffGrad (transformation): headline not tested (version {version})\n" in run("list").out
+    claims(claim("faster", value=2.0))
+    assert run("claim", "neuron-birth-death", "--commit", "--quiet").code == 6
+    assert run("list", "--json").json["methods"]["neuron-birth-death"]["label"] == "not seen at this scale"
+
+
+def test_a_run_over_stale_evidence_resumes(run, claims, monkeypatch):
+    rows = {name: claiming.entry(name) for name in ("diffgrad", "dadao", "fot")}
+    monkeypatch.setattr(claiming, "catalog", lambda: rows)
+    monkeypatch.setattr(claiming.jax, "clear_caches", lambda: None)
+    runs = []
+
+    def measure(scale, track):
+        runs.append(scale)
+        if len(runs) == 2:
+            raise KeyboardInterrupt
+        return {"value": 0.5}
+
+    claims(claim(measure=measure))
+    assert run("claim", "--stale", "--commit").code == 130
+    assert list(run("claim", "--stale", "--commit", "--json").json) == ["dadao", "fot"]
+    assert run("claim", "--stale", "--commit") == (0, "", "") and len(runs) == 4
 
 
 def test_the_evidence_of_the_package_lies_beside_its_modules():

@@ -132,6 +132,7 @@ def evidence(verdict, sources):
         "verdict": verdict,
         "scale": "small",
         "sources": sources,
+        "versions": {"fallline": "0.0.7"},
         "claims": [
             {
                 "name": n,
@@ -161,13 +162,15 @@ def test_list_says_what_was_found_of_each_method(run, carried):
     assert "diffGrad (transformation): no evidence\n" in run("list").out
     assert run("list", "--json").json["methods"]["diffgrad"] == {
         "title": "diffGrad", "kind": "transformation", "room": "descent", "verdict": "no evidence", "stale": False,
+        "label": "no evidence", "version": None, "use": "tool", "largest_run": listing.entry("diffgrad").largest_run,
     }  # fmt: skip
     now = module.source_hash("fallline.claims.descent.diffgrad")
     for verdict in ("reproduced", "not reproduced", "inconclusive"):
         carried("diffgrad", evidence(verdict, now))
-        assert f"diffGrad (transformation): {verdict}\n" in run("list").out
+        assert "diffGrad (transformation): headline not tested (version 0.0.7)\n" in run("list").out
     carried("diffgrad", evidence("reproduced", "0" * 16))
-    assert "diffGrad (transformation): reproduced (stale)\n" in run("list").out
+    out = run("list").out
+    assert "stale" not in out and "  tool; largest run: " in out and "  demonstration; largest run: " in out
     found = run("list", "--json").json["methods"]
     assert found["diffgrad"]["verdict"] == "reproduced" and found["diffgrad"]["stale"] is True
     assert found["perturbed-gradient-descent"]["verdict"] == "no evidence"
@@ -176,18 +179,21 @@ def test_list_says_what_was_found_of_each_method(run, carried):
 def test_show_says_what_was_found_of_each_claim(run, carried):
     carried("diffgrad", evidence("not reproduced", "0" * 16))
     out = run("show", "diffgrad").out
-    assert "\nclaims: not reproduced (stale), measured at the scale small\n" in out
-    told = out[out.index("\nclaims: ") :]
-    assert "\n  synthetic, reproduced: From x = −1, with learning rate 0.1" in told
+    assert "\nresult         headline not tested (version 0.0.7)\npaper's scale  ResNet-50" in out
+    told = out[out.index("\nclaims:") :]
+    assert "\n  half-adam (regression), failed: " in told
+    assert "\n  synthetic (secondary), reproduced: From x = −1, with learning rate 0.1" in told
     assert "\n    F1: 1e-09 ≤ 0.001, met\n" in told
     assert "\n    share: 0.5 [0.25, 0.75] ≥ 0.9, missed\n" in told
-    assert "\n  scale-dependence, no evidence: diffGrad depends on the scale" in told and "gone" not in told
+    assert (
+        "\n  scale-dependence (regression), no evidence: diffGrad depends on the scale" in told and "gone" not in told
+    )
     assert max(map(len, told.splitlines())) <= 100
 
 
 def test_show_without_evidence_names_the_claims(run, carried):
     out = run("show", "diffgrad").out
-    assert "\nclaims: no evidence\n  synthetic, no evidence: From x = −1" in out
+    assert "\nclaims:\n  synthetic (secondary), no evidence: From x = −1" in out
 
 
 def test_show_for_programs_holds_the_claims(run, carried):

@@ -71,9 +71,12 @@ def test_the_folder_holds_page_evidence_and_figures(written):
 
 def test_the_page_says_what_was_found(written):
     page = (written / "index.html").read_text()
-    assert "<h1>diffGrad: not reproduced</h1>" in page
-    assert "1 of 2 claims reproduced, at the scale smoke." in page
-    first, second = section(page, "first: reproduced"), section(page, "second: not reproduced")
+    assert "<h1>diffGrad: headline not tested</h1>" in page
+    assert "Its scale: ResNet-50" in page and "This run is at the scale smoke." in page
+    first, second = (
+        section(page, "first (secondary): reproduced"),
+        section(page, "second (secondary): not seen at this scale"),
+    )
     assert "<p>Every threshold is met, and the control fails.</p>" in first
     assert "<p>Missed: gap.</p>" in second
     for part in (first, second):
@@ -89,7 +92,7 @@ def test_every_check_has_a_row_with_value_threshold_and_outcome(written):
     rows = [
         text_of(row)
         for row in re.findall(
-            "<tr>.*?</tr>", section((written / "index.html").read_text(), "first: reproduced"), re.DOTALL
+            "<tr>.*?</tr>", section((written / "index.html").read_text(), "first (secondary): reproduced"), re.DOTALL
         )
     ]
     assert rows[-5:] == [

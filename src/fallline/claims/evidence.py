@@ -37,7 +37,7 @@ def claims_of(row: Entry) -> Sequence[Claim]:
 
 def confirm(row: Entry, name: str, measure: Callable[[Claim], Finding]) -> Finding | None:
     """Measure a claim on fresh seeds; None if it does not take its seeds from `shifted`, so that none were fresh."""
-    spec = importlib.util.find_spec(row.claim)
+    spec = importlib.import_module(row.claim).__spec__
     assert spec is not None and spec.loader is not None
     module = importlib.util.module_from_spec(spec)  # a copy, whose caches hold nothing of the usual seeds
     spec.loader.exec_module(module)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import io
 import os
 import signal
@@ -12,13 +13,15 @@ from importlib import resources
 from pathlib import Path
 from typing import Any, Literal
 
+import jax
+
 from ..claims.claim import Claim, Finding, Scale, Track, Verdict
 from ..claims.claim import run as run_claim
-from ..claims.evidence import claims_of, evidence, source_hash
-from ..claims.registry import Entry, entry
+from ..claims.evidence import claims_of, confirm, evidence, is_stale, source_hash
+from ..claims.registry import Entry, catalog, entry
 from ..core.errors import InputError
 from ..core.records import write_json
-from ..report.findings import write_findings
+from ..report.findings import effect_in_words, write_findings
 from ..report.folder import check_folder
 from .app import NOT_REPRODUCED, Flag, app, command_line, print_json
 
@@ -29,6 +32,7 @@ def claim(
     scale: Literal["smoke", "small", "full"] = "small",
     out: Path | None = None,
     commit: Flag = False,
+    stale: Flag = False,
     json: Flag = False,
     quiet: Flag = False,
 ) -> int:
@@ -44,14 +48,18 @@ def claim(
         A folder for reports. Each method gets a folder in it, with a page, figures and the evidence.
     commit
         Save the evidence in the package, where `list`, `show` and the documentation find it.
+    stale
+        Measure only the methods, of those named or else of all, whose code has changed since their evidence was saved.
+        With `--commit`, an interrupted run resumes with the next such method.
     json
         Print the evidence of each method as JSON.
     quiet
         Print nothing but errors.
     """
-    if not names:
+    if not (names or stale):
         raise InputError("NAMES", "nothing", "methods, as `fallline list` prints them")
-    rows = [entry(name) for name in dict.fromkeys(name.replace("_", "-") for name in names)]
+    rows = [entry(name) for name in dict.fromkeys(name.replace("_", "-") for name in names or catalog())]
+    rows = [row for row in rows if not stale or is_stale(row)]
     claims = {row.id: _claims_of(row) for row in rows}
     if commit and scale != Scale.SMALL:
         raise InputError("--commit", f"given at the scale {scale}", f"the scale {Scale.SMALL}")
@@ -61,21 +69,34 @@ def claim(
     for row in rows:
         source_hash(row.claim)  # hash the sources now: they may be edited during the run, and the result is cached
     found: dict[str, dict[str, Any]] = {}
+    measure = functools.partial(_measure, scale=Scale(scale), quiet=quiet)
+
+    def say(text: str) -> None:
+        if not (json or quiet):
+            print(text, flush=True)
+
     for row in rows:
         findings: list[Finding] = []
+        confirmations: list[Finding] = []
         for one in claims[row.id]:
-            findings.append(_measure(one, Scale(scale), quiet))
-            if not (json or quiet):
-                print(f"{row.id}: {findings[-1]}", flush=True)
-        found[row.id] = evidence(row, findings)
+            findings.append(measure(one))
+            say(f"{row.id}: {findings[-1]}")
+            if one.name in row.revised and scale != Scale.SMOKE and (again := confirm(row, one.name, measure)):
+                confirmations.append(again)
+                say(f"{row.id}, on fresh seeds: {again}")
+        found[row.id] = evidence(row, findings, confirmations)
+        for effect in (effect for one in found[row.id]["claims"] for effect in one["effects"]):
+            say(f"  {effect_in_words(effect)}")
+        say(f"  label of {row.id}: {found[row.id]['label']}")
+        if stale:
+            jax.clear_caches()  # a run over all methods would keep thousands of compiled programs
         if commit:
             folder = evidence_folder()
             folder.mkdir(exist_ok=True)
             write_json(folder / f"{row.id}.json", found[row.id])
         if out is not None:
             write_findings(out / row.id, row, found[row.id], command_line("claim", row.id, scale=scale))
-            if not (json or quiet):
-                print(f"report: {out / row.id / 'index.html'}")
+            say(f"report: {out / row.id / 'index.html'}")
     if json:
         print_json(found)
     reproduced = all(one["verdict"] == Verdict.REPRODUCED for one in found.values())

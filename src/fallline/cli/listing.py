@@ -1,7 +1,8 @@
-"""`list` and `show`: the built-in problems and the methods, with the verdicts on their claims."""
+"""`list` and `show`: the built-in problems and the methods, with what their claims found."""
 
 from __future__ import annotations
 
+import dataclasses
 import importlib
 import inspect
 from collections.abc import Mapping
@@ -9,19 +10,20 @@ from typing import Any
 
 from .._deprecated.json_keys import old_method_keys
 from ..claims.evidence import claims_of, committed, is_stale
+from ..claims.labels import Label, label, outcome
 from ..claims.registry import Entry, catalog, entry
 from ..core.errors import InputError, check_choice
 from ..problems import PROBLEMS, instance, options
-from ..report.findings import check_in_words
+from ..report.findings import check_in_words, effect_in_words, revision_in_words
 from .app import Flag, app, print_json, wrap
 from .target import optax_factories
 
-_NONE = "no evidence"
+_NONE = str(Label.NO_EVIDENCE)
 
 
 @app.command(name="list")
 def list_(*, json: Flag = False) -> int:
-    """List the built-in problems, and the methods by room, each with the verdict on its claims.
+    """List the built-in problems, and the methods by subpackage: their use, largest run and headline result.
 
     Parameters
     ----------
@@ -30,7 +32,7 @@ def list_(*, json: Flag = False) -> int:
     """
     problems = {name: (inspect.getdoc(build) or "").splitlines()[0] for name, build in PROBLEMS.items()}
     methods = {
-        row.id: {"title": row.title, "kind": row.kind, "room": row.room, **_verdict(row, committed(row.id))}
+        row.id: {"title": row.title, "kind": row.kind, "room": row.room, **_summary(row, committed(row.id), json)}
         for row in catalog().values()
     }
     optax = sorted(name.replace("_", "-") for name in optax_factories())
@@ -40,13 +42,16 @@ def list_(*, json: Flag = False) -> int:
     for room in sorted({m["room"] for m in methods.values()}):
         heading = f"{room}: {importlib.import_module(f'fallline.{room}').__doc__}"
         groups[heading] = {
-            name: f"{m['title']} ({m['kind']}): {_in_words(m)}" for name, m in methods.items() if m["room"] == room
+            name: f"{m['title']} ({m['kind']}): {_in_words(m)}\n{m['use']}; largest run: {m['largest_run']}"
+            for name, m in methods.items()
+            if m["room"] == room
         }
     width = max(len(name) for items in groups.values() for name in items)
     for heading, items in groups.items():
         print(wrap(heading, "", "  "))
         for name, what in items.items():
-            print(wrap(what, f"  {name:{width}}  ", " " * (width + 4)))
+            for number, line in enumerate(what.splitlines()):
+                print(wrap(line, f"  {'' if number else name:{width}}  ", " " * (width + 4)))
         print()
     print("optimizers of Optax, by their own names")
     print(wrap(", ".join(optax), "  ", "  "))
@@ -87,41 +92,52 @@ def show(name: str, /, *, bibtex: Flag = False, json: Flag = False) -> int:
         "options": {name: _default(p) for name, p in inspect.signature(row.load()).parameters.items()},
     }
     found = committed(row.id)
-    verdict, claims = _verdict(row, found), _claims(row, found)
+    summary, claims = _summary(row, found, json), _claims(row, found)
     if json:
         more = {"description": row.description(), "source": str(row.source), "bibtex": row.source.bibtex()}
-        return print_json({**about, **more, **verdict, "claims": claims, **old_method_keys(row)})
-    _print_table(about)
+        more |= {"checked_against": row.checked_against, "headline": dataclasses.asdict(row.headline)}
+        return print_json({**about, **more, **summary, "claims": claims, **old_method_keys(row)})
+    _print_table({**about, "use": row.use, "largest run": row.largest_run, "checked against": row.checked_against})
     for paragraph in row.description().split("\n\n"):
         has_lines = paragraph.startswith((" ", "|"))  # formulas and tables
         print("", paragraph if has_lines else wrap(paragraph, "", ""), sep="\n")
-    scale = f", measured at the scale {found['scale']}" if found else ""
-    print(f"\nclaims: {_in_words(verdict)}{scale}")
+    print()
+    headline = row.headline
+    scales = {"paper's scale": headline.paper_scale, "our scale": headline.our_scale}
+    _print_table({"headline": headline.statement, "result": _in_words(summary), **scales})
+    print("\nclaims:")
     for claim in claims:
-        print(wrap(f"{claim['name']}, {claim['verdict']}: {claim['statement']}", "  ", "    "))
-        for check in claim["checks"]:
-            print(wrap(check_in_words(check), "    ", "      "))
+        print(wrap(f"{claim['name']} ({claim['role']}), {claim['outcome']}: {claim['statement']}", "  ", "    "))
+        lines = [*map(effect_in_words, claim["effects"]), *map(check_in_words, claim["checks"])]
+        for line in filter(None, [*lines, revision_in_words(row, claim)]):
+            print(wrap(line, "    ", "      "))
     return 0
 
 
-def _verdict(row: Entry, found: Mapping[str, Any] | None) -> dict[str, Any]:
-    """The verdict on a method in the package's evidence, and whether the code has changed since ("stale")."""
-    return {"verdict": found["verdict"], "stale": is_stale(row)} if found else {"verdict": _NONE, "stale": False}
+def _summary(row: Entry, found: Mapping[str, Any] | None, json: bool) -> dict[str, Any]:
+    """What a method is for, and what its evidence says. Only JSON tells whether the sources have changed since."""
+    about = {"use": row.use, "largest_run": row.largest_run, "label": str(label(row, found))}
+    if found is None:
+        return {**about, "version": None, "verdict": _NONE, "stale": False}
+    version = found.get("versions", {}).get("fallline")
+    return {**about, "version": version, "verdict": found["verdict"], "stale": json and is_stale(row)}
 
 
-def _in_words(verdict: Mapping[str, Any]) -> str:
-    return f"{verdict['verdict']}{' (stale)' if verdict['stale'] else ''}"
+def _in_words(summary: Mapping[str, Any]) -> str:
+    return summary["label"] + (f" (version {summary['version']})" if summary["version"] else "")
 
 
 def _claims(row: Entry, found: Mapping[str, Any] | None) -> list[dict[str, Any]]:
     """The claims of a method, each with its evidence."""
     measured = {claim["name"]: claim for claim in found["claims"]} if found else {}
-    unknown = {"verdict": _NONE, "reason": "", "checks": [], "control_checks": []}
+    unknown = {"verdict": _NONE, "reason": "", "checks": [], "control_checks": [], "effects": [], "confirmation": None}
     return [
         {
             **{name: getattr(claim, name) for name in ("name", "statement", "kind", "source", "finding")},
             "control": claim.differs,
-            **{name: measured.get(claim.name, unknown)[name] for name in unknown},
+            "role": row.role(claim.name),
+            "outcome": str(outcome(row, measured[claim.name])) if claim.name in measured else _NONE,
+            **{name: measured.get(claim.name, {}).get(name, default) for name, default in unknown.items()},
         }
         for claim in claims_of(row)
     ]
@@ -129,11 +145,11 @@ def _claims(row: Entry, found: Mapping[str, Any] | None) -> list[dict[str, Any]]
 
 def _print_table(about: Mapping[str, Any]) -> int:
     width = max(map(len, about))
-    for label, value in about.items():
+    for heading, value in about.items():
         if isinstance(value, dict):
             value = ", ".join(f"{k}={v}" for k, v in value.items())
         text = ", ".join(value) or "none" if isinstance(value, list) else str(value)
-        print(wrap(text, f"{label:{width}}  ", " " * (width + 2)))
+        print(wrap(text, f"{heading:{width}}  ", " " * (width + 2)))
     return 0
 
 
