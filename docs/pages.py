@@ -325,9 +325,9 @@ def benchmark(name):
         first = next(iter(rows.values()))
         columns = list(first) if isinstance(first, dict) else [""]
         yield f"\n| {' | '.join([title, *columns])} |\n|{'---|' * (len(columns) + 1)}\n"
-        for label, row in rows.items():
+        for heading, row in rows.items():
             cells = row.values() if isinstance(row, dict) else [row]
-            yield f"| {' | '.join([label, *(f'{c:.3g}' if isinstance(c, float) else str(c) for c in cells)])} |\n"
+            yield f"| {' | '.join([heading, *(f'{c:.3g}' if isinstance(c, float) else str(c) for c in cells)])} |\n"
     machine = found["hardware"]
     yield f"\nMeasured by `{found['command']}` on {machine['cores']} cores ({machine['processor']}).\n"
 

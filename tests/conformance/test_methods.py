@@ -24,6 +24,7 @@ RUNNABLE = [name for name, row in catalog().items() if row.kind in KINDS_RUN or 
 # Claims whose verdict at the scale "smoke" differs from that of their evidence, which is measured at "small".
 AT_SMOKE_SCALE = {
     "batch-size-learning-rates/learner": "reproduced",
+    "bayesian-network-actor-critic/better-equilibria": "not reproduced",
     "byzantine-pgd/usual-attacks": "reproduced",
     "deep-conjugate-direction/poisson": "not reproduced",
     "diff2/beats-dp-gd": "reproduced",

@@ -2,8 +2,14 @@
 
 import signal
 
+import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
+from scipy import sparse
+from scipy.sparse.linalg import LinearOperator, aslinearoperator
+from scipy.special import expit
+from sklearn.linear_model import LogisticRegression, PoissonRegressor
 
 from fallline.constrained import graph_sto_iht
 from fallline.constrained.steiner import Graph, GraphProjection
@@ -122,3 +128,54 @@ def test_ctrl_c_keeps_the_best_point(monkeypatch):
     monkeypatch.setattr("fallline.core.progress.Bar.update", lambda *_: signal.raise_signal(signal.SIGINT))
     found = graph_sto_iht(A, Y, GRID, 6)
     assert found.status.name == "interrupted" and found.status.step == 1 and not found.success
+
+
+def on_a_path(rows, density=1.0):
+    """Measurements of 60 nodes in a row, and a signal on the nodes 20 to 25."""
+    rng = np.random.default_rng(1)
+    x = np.zeros(60)
+    x[20:26] = rng.choice([-1, 1], 6) * rng.uniform(0.7, 1.3, 6)
+    A = rng.normal(size=(rows, 60)) * (rng.random((rows, 60)) < density)
+    return A, x, np.stack([np.arange(59), np.arange(1, 60)], axis=1), rng
+
+
+@pytest.mark.parametrize("form", [sparse.csr_array, sparse.coo_matrix, aslinearoperator])
+@pytest.mark.parametrize("uneven", [False, True])
+def test_sparse_matrices_and_operators_recover_the_signal(form, uneven):
+    A, x, edges, rng = on_a_path(50, 0.4)
+    units = 10 ** rng.uniform(-2, 2, 60) if uneven else np.ones(60)
+    A = (A + 3 * uneven) * units
+    found = graph_sto_iht(form(A), A @ (x / units), edges, 6)
+    assert found.success
+    np.testing.assert_allclose(found.x * units, x, atol=1e-6)
+
+
+@pytest.mark.parametrize("family", ["logistic", "Poisson"])
+def test_another_loss_ends_at_the_maximum_likelihood_on_the_true_support(family):
+    A, x, edges, rng = on_a_path(400)
+    if family == "logistic":
+        y, loss = 1.0 * (rng.random(400) < expit(A @ x)), optax.sigmoid_binary_cross_entropy
+        model = LogisticRegression(C=1e12, fit_intercept=False, tol=1e-10)
+    else:
+        y, loss = rng.poisson(np.exp(A @ x / 2)), lambda z, y: jnp.exp(z) - y * z
+        model = PoissonRegressor(alpha=0, fit_intercept=False, tol=1e-10)
+    found = graph_sto_iht(A, y, edges, 6, loss=loss, batch_size=100)
+    assert found.success and found.support.tolist() == list(range(20, 26)) and "mean loss" in str(found)
+    np.testing.assert_allclose(found.x[20:26], np.ravel(model.fit(A[:, 20:26], y).coef_), atol=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("change", "words"),
+    [
+        ({"loss": "logistic"}, "loss: .*a function"),
+        ({"loss": lambda z, y: jnp.sum(z)}, "one loss for each row"),
+        ({"loss": lambda z, y: jnp.log(z)}, "finite at predictions of 0"),
+        ({"A": LinearOperator((50, 60), matvec=lambda v: v[:50])}, "rmatvec"),
+        ({"A": sparse.csr_array((50, 60))}, "a matrix of zeros"),
+        ({"A": sparse.csr_array(np.full((50, 60), np.nan))}, "finite"),
+    ],
+)
+def test_bad_losses_and_operators(change, words):
+    A, x, edges, _ = on_a_path(50)
+    with pytest.raises(InputError, match=words):
+        graph_sto_iht(**{"A": A, "y": A @ x, "edges": edges, "sparsity": 6, **change})

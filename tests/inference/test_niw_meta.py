@@ -152,3 +152,16 @@ def test_bad_input(given, words):
 def test_a_variance_needs_two_points():
     with pytest.raises(InputError, match="steps: got 4; expected a whole number of at least 5"):
         langevin(4, 3)
+
+
+@pytest.mark.slow
+def test_the_default_spread_of_forty_parameters_is_calibrated(x32):
+    rng, size = np.random.default_rng(0), 40
+    truths = 1 + 4 * rng.normal(size=(65, size))
+    rows = rng.normal(size=(65, 60, size))
+    tasks = [(np.float32(X), np.float32(X @ w + rng.normal(size=60))) for X, w in zip(rows, truths, strict=True)]
+    prior = niw_meta(lambda w, task: (task[0] @ w - task[1]) ** 2 / 2, np.zeros(size, np.float32), tasks[:60])
+    assert prior.success and abs(np.median(prior.spread) / 4 - 1) < 0.1
+    posteriors = [prior.adapt((X[:20], y[:20])) for X, y in tasks[60:]]
+    inside = [np.abs(found.x - w) < 1.645 * found.spread for found, w in zip(posteriors, truths[60:], strict=True)]
+    assert 0.8 < np.mean(inside) < 0.97  # of 200 intervals at the level 0.9

@@ -4,7 +4,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from scipy.sparse.linalg import LinearOperator, cg
+from scipy.sparse.linalg import LaplacianNd, LinearOperator, cg, spsolve
 
 from fallline import Ending, InputError
 from fallline.networks import deep_conjugate_direction, learn_directions
@@ -98,3 +98,25 @@ def test_an_indefinite_operator_is_named():
 def test_bad_input(call, message):
     with pytest.raises(InputError, match=message):
         call()
+
+
+def sparse_poisson(*shape):
+    return -LaplacianNd(shape, boundary_conditions="dirichlet").tosparse().tocsr()
+
+
+def test_a_sparse_matrix_on_a_grid_of_three_dimensions(x64):
+    A, b = sparse_poisson(5, 4, 3), np.random.default_rng(0).normal(size=(5, 4, 3))
+    found = deep_conjugate_direction(A, b, tolerance=1e-10)
+    np.testing.assert_allclose(found.x.ravel(), spsolve(A.astype(float), b.ravel()), atol=1e-8)
+    with pytest.raises(InputError, match=r"shape \(60, 60\).*a real one of shape \(12, 12\)"):
+        deep_conjugate_direction(A, b[0])
+
+
+@pytest.mark.slow
+def test_a_network_learns_in_three_dimensions_and_serves_a_larger_grid(x32):
+    options = {"ritz": 60, "examples": 200, "steps": 150, "channels": 4, "levels": 2}
+    network = learn_directions(sparse_poisson(6, 6, 6), (6, 6, 6), **options)
+    A, b = sparse_poisson(10, 10, 10), np.random.default_rng(0).normal(size=(10, 10, 10)).astype(np.float32)
+    learned, plain = (deep_conjugate_direction(A, b, f) for f in (network, None))
+    assert learned.status.converged and learned.status.step < 0.75 * plain.status.step
+    assert np.linalg.norm(A @ np.ravel(learned.x) - b.ravel()) < 2e-4 * np.linalg.norm(b)

@@ -1,7 +1,7 @@
 """GraphStoIHT: recover a signal whose non-zeros lie close together in a graph, from few linear measurements.
 
-Solves min ‖Ax − y‖² over signals with at most s non-zeros on at most g connected pieces of a graph, by gradients of
-blocks B of measurements and two projections that are approximate:
+Solves min ‖Ax − y‖², or min Σ ℓ(a_iᵀx, y_i), over signals with at most s non-zeros on at most g connected pieces of a
+graph, by gradients of blocks B of measurements and two projections that are approximate:
 
     draw a block B,   b = P_H(2 A_Bᵀ(A_B x − y_B)),   x ← P_T(x − η b)
 
@@ -50,7 +50,7 @@ from typing import Any
 
 import jax
 import numpy as np
-from jaxtyping import Float, Int
+from jaxtyping import Int
 
 from ..core import trees
 from ..core.errors import InputError, check_count, check_positive
@@ -59,19 +59,15 @@ from ..core.result import Quality, Result
 from ..core.setup import check_key
 from ..core.status import Ending, Status
 from ..parts.endings import ended, watched
+from .linear_fits import Fit, LeastSquares, SmoothLoss, Vector, as_matrix, equilibrated, frobenius, norm, scaled
 from .steiner import Graph, GraphProjection
 
 __all__ = ["GraphSignal", "graph_sto_iht"]
 
 _SLACK = 1.1  # a projection may keep so many times the nodes that were asked for
-_FAR = 1e3  # a signal so many times larger than the data has diverged
 _HALVINGS = 6  # of the default step size, at most
-_EXACT = 1e-7  # relative misfit at which nothing is left to explain
 _PERFECT = 1e-4  # with such a misfit a run is a success at its step limit too
-_UNEVEN = 3.0  # the ratio of two columns' norms, and of the means to those of chance, up to which A is used as it is
-_PATIENCE, _PROGRESS = 50, 0.99  # a run ends when so many passes did not bring the misfit below this part of the least
-
-Vector = Float[np.ndarray, " p"]
+_PATIENCE = 50  # a run ends after so many passes without progress
 
 
 @dataclasses.dataclass(frozen=True)
@@ -83,6 +79,7 @@ class GraphSignal(Result):
     - `misfit`: ‖Ax − y‖ / ‖y‖. It is 1 for x = 0 and near 0 where the signal explains the data.
     - `status`: how the run ended, and after how many passes over the data.
     - `baseline`: the misfit of the mean of y, or 1 where all data are equal.
+    - `is_least_squares`: False with a `loss`; then `misfit` and `baseline` are the mean losses of x and of 0.
     """
 
     x: Vector
@@ -91,15 +88,18 @@ class GraphSignal(Result):
     status: Status
     baseline: float = 1.0
     warnings: tuple[str, ...] = ()
+    is_least_squares: bool = True
 
     @property
     def success(self) -> bool:
         """Whether the run converged, or ended early with a signal that explains the data."""
-        is_early = self.status.ending in (Ending.STEP_LIMIT, Ending.INTERRUPTED)
+        is_early = self.is_least_squares and self.status.ending in (Ending.STEP_LIMIT, Ending.INTERRUPTED)
         return bool(self.status.converged) or (is_early and self.misfit <= _PERFECT * self.baseline)
 
     @property
     def quality(self) -> Quality:
+        if not self.is_least_squares:
+            return Quality("mean loss", self.misfit, self.baseline, "x = 0")
         return Quality("relative misfit", self.misfit, self.baseline, "the mean")
 
     def __str__(self) -> str:
@@ -115,6 +115,7 @@ def graph_sto_iht(
     components: int = 1,
     key: Any = 0,
     *,
+    loss: Callable[[Any, Any], Any] | None = None,
     costs: Any = None,
     batch_size: int | None = None,
     step_size: float | None = None,
@@ -125,7 +126,10 @@ def graph_sto_iht(
     """Recover a signal whose non-zeros are connected in a graph, from y = Ax (Zhou, Chen and Ying 2019).
 
     **Arguments:**
-    - `A`: the measurements, real, of shape (n, p); `y`: their results, of shape (n,).
+    - `A`: the measurements, real, of shape (n, p): an array, a SciPy sparse matrix, or a SciPy `LinearOperator` with
+      `rmatvec`. A step with an operator costs two whole products, whatever the block. `y`: the results, of shape (n,).
+    - `loss`: `loss(predictions, y)`, a differentiable JAX function that gives each row's loss from `A @ x`, such as
+      `optax.sigmoid_binary_cross_entropy`. By default the squared error. `noise` applies only to the default.
     - `edges`: pairs of the places 0 … p − 1 that are neighbors, integers of shape (edges, 2). None: no graph.
     - `sparsity`: s, the number of non-zeros; the answer has up to a tenth more.
     - `components`: g, the largest number of connected pieces.
@@ -142,7 +146,7 @@ def graph_sto_iht(
 
     **Raises:** `InputError` where an argument cannot be used.
     """
-    matrix = as_float64("A", A, "real numbers in an array with 2 axes", ndim=2)
+    matrix = as_matrix(A)
     y = as_float64("y", y, "real numbers in an array with 1 axis", ndim=1)
     n, p = matrix.shape
     if len(y) != n:
@@ -164,11 +168,10 @@ def graph_sto_iht(
     rng = np.random.default_rng(np.asarray(jax.random.key_data(check_key(key, "graph_sto_iht"))).tolist())
 
     head, tail = _projections(edges, costs, p, int(sparsity), components, pruning)
-    if not matrix.any():
-        raise InputError("A", "a matrix of zeros", "measurements")
-    rows, results, units = _equilibrated(matrix, y) if step_size is None else (matrix, y, np.ones(p))
-    unit, size = _norm(rows) / math.sqrt(p), _norm(results)
-    data = rows / unit, results / (size or 1.0), head, tail, int(batch_size), int(passes), rng
+    rows, results, units = (matrix, y, np.ones(p)) if step_size is not None else equilibrated(matrix, y, loss is None)
+    unit, size = frobenius(rows) / math.sqrt(p), norm(results) if loss is None else 1.0
+    fit = LeastSquares(rows / unit, results / (size or 1.0)) if loss is None else SmoothLoss(rows / unit, y, loss)
+    data = fit, head, tail, int(batch_size), int(passes), rng
     with watched("graph_sto_iht", int(passes)) as report:
         x, ending, done = _run(*data, report, 1.0 if step_size is None else float(step_size))
         for halvings in range(1, _HALVINGS + 1):
@@ -176,15 +179,21 @@ def graph_sto_iht(
                 x, ending, done = _run(*data, report, 0.5**halvings)
     cause = ""
     if ending is Ending.STALLED:
-        better = _exchanged(*data[:2], x, tail)
+        better = _exchanged(fit, x, tail)
         if step_size is None or np.array_equal(better != 0, x != 0):
             x, ending = better, Ending.CONVERGED
         else:
             cause = "another support fits better; leave `step_size` out to find it"
+    if isinstance(fit, SmoothLoss):
+        value, baseline, support = fit.misfit(x), fit.misfit(0 * x), np.flatnonzero(x)
+        if ending is Ending.CONVERGED and not value < baseline:
+            ending, cause = Ending.POOR_FIT, "the loss is no lower than at x = 0"
+        status = ended("graph_sto_iht", ending, done, cause)
+        return GraphSignal(x / unit / units, support, value, status, baseline, is_least_squares=False)
     x = x * (size / unit) / units
     if ending is Ending.CONVERGED and results is not y:  # with noise, the weight of the mean matters
-        x = _refitted(matrix / units, y, x != 0)[0] / units
-    misfit, baseline = _norm(matrix @ x - y) / (_norm(y) or 1.0), _norm(y - y.mean()) / _norm(y) if np.ptp(y) else 1.0
+        x = LeastSquares(scaled(matrix, units), y).refitted(x != 0)[0] / units
+    misfit, baseline = norm(matrix @ x - y) / (norm(y) or 1.0), norm(y - y.mean()) / norm(y) if np.ptp(y) else 1.0
     support = np.flatnonzero(x)
     if ending not in (Ending.DIVERGED, Ending.INTERRUPTED) and misfit > noise * baseline:
         ending, cause = Ending.POOR_FIT, f"{misfit / baseline:.2g} of the misfit of the mean, above noise={noise:g}"
@@ -193,27 +202,8 @@ def graph_sto_iht(
     return GraphSignal(x, support, misfit, ended("graph_sto_iht", ending, done, cause), baseline)
 
 
-def _equilibrated(A: np.ndarray, y: np.ndarray) -> tuple[np.ndarray, np.ndarray, Vector]:
-    """An equivalent system with small means and columns of equal norm, and the numbers that these were divided by.
-
-    The mean of the equations is scaled down to the size of the others, not removed: it is an equation too.
-    """
-    n, units = len(A), np.max(np.abs(A), axis=0)
-    units = np.where(units > 0, units, 1)
-    means, deviations = np.mean(A / units, axis=0), np.std(A / units, axis=0)
-    varying = np.ptp(A, axis=0) > 0
-    offset = math.sqrt(n * np.mean((means[varying] / deviations[varying]) ** 2)) if varying.any() else 0.0
-    if offset > _UNEVEN:  # 1 for a random matrix with mean 0
-        A, y = (a - a.mean(axis=0) + a.mean(axis=0) / offset for a in (A, y))  # pyright: ignore[reportConstantRedefinition]
-    norms = units * np.linalg.norm(A / units, axis=0)
-    is_even = offset <= _UNEVEN and norms.max() <= _UNEVEN * norms[norms > 0].min()
-    units = np.ones_like(norms) if is_even else np.where(norms > 0, norms, 1)
-    return A / units, y, units
-
-
 def _run(
-    A: Float[np.ndarray, "n p"],
-    y: Float[np.ndarray, " n"],
+    fit: Fit,
     head: Callable[[Vector], Vector],
     tail: Callable[[Vector], Vector],
     batch_size: int,
@@ -223,48 +213,43 @@ def _run(
     step_size: float,
 ) -> tuple[Vector, Ending, int]:
     """The best point, how the run ended, and the number of passes."""
-    n, p = A.shape
-    blocks = [(A[rows], y[rows]) for rows in np.array_split(rng.permutation(n), n // batch_size)]
+    n, p = fit.A.shape
+    blocks = [fit.block(rows) for rows in np.array_split(rng.permutation(n), n // batch_size)]
     factor = 1.0 if len(blocks) == 1 else 2.0
     x = best = np.zeros(p)
-    least = mark = float(np.linalg.norm(y))
+    least = mark = fit.misfit(x)
     since = 0
     for done in range(1, passes + 1):
         for _ in blocks:
-            rows, results = blocks[rng.integers(len(blocks))]
-            gradient = factor * (rows.T @ (rows @ x - results))
-            x = tail(x - step_size * head(gradient))
-            if not np.max(np.abs(x)) < _FAR:
+            gradient = factor * blocks[rng.integers(len(blocks))](x)
+            if not np.isfinite(gradient).all():
                 return best, Ending.DIVERGED, done
-        misfit = float(np.linalg.norm(A @ x - y))
+            x = tail(x - step_size * head(gradient))
+            if not np.max(np.abs(x)) < fit.far:
+                return best, Ending.DIVERGED, done
+        misfit = fit.misfit(x)
         if misfit < least:
             best, least = x, misfit
-        if least <= _EXACT:
-            return _refitted(A, y, best != 0)[0], Ending.CONVERGED, done
-        if least < _PROGRESS * mark:
+        if least <= fit.exact:
+            return fit.refitted(best != 0)[0], Ending.CONVERGED, done
+        if fit.is_progress(least, mark):
             mark, since = least, done
         if done - since >= _PATIENCE:
             return best, Ending.STALLED, done
-        if report(done, f"relative misfit {least:.2g}"):
+        if report(done, f"misfit {least:.2g}"):
             return best, Ending.INTERRUPTED, done
     return best, Ending.STEP_LIMIT, passes
 
 
-def _refitted(A: np.ndarray, y: np.ndarray, kept: np.ndarray) -> tuple[Vector, float]:
-    """The least-squares solution on the places `kept`, and its misfit."""
-    x = np.zeros(A.shape[1])
-    x[kept] = np.linalg.lstsq(A[:, kept], y)[0]
-    return x, float(np.linalg.norm(A @ x - y))
-
-
-def _exchanged(A: np.ndarray, y: np.ndarray, x: Vector, tail: Callable[[Vector], Vector]) -> Vector:
+def _exchanged(fit: Fit, x: Vector, tail: Callable[[Vector], Vector]) -> Vector:
     """A point that is optimal on its support, and that no exchange for the nodes of steepest slope improves."""
-    x, misfit = _refitted(A, y, x != 0)
+    x, misfit = fit.refitted(x != 0)
+    gradient = fit.block(np.arange(fit.A.shape[0]))
     while True:
-        slopes, count = np.where(x == 0, A.T @ (A @ x - y), 0), max(int(np.count_nonzero(x)), 1)
-        wider = (_refitted(A, y, (x != 0) | _largest(slopes, more))[0] for more in {1, -(-count // 2), count})
-        found, least = min((_refitted(A, y, tail(v) != 0) for v in wider), key=lambda fit: fit[1])
-        if not least < _PROGRESS * misfit:
+        slopes, count = np.where(x == 0, gradient(x), 0), max(int(np.count_nonzero(x)), 1)
+        wider = (fit.refitted((x != 0) | _largest(slopes, more))[0] for more in {1, -(-count // 2), count})
+        found, least = min((fit.refitted(tail(v) != 0) for v in wider), key=lambda refit: refit[1])
+        if not fit.is_progress(least, misfit):
             return x
         x, misfit = found, least
 
@@ -286,9 +271,3 @@ def _largest(v: Vector, k: int) -> Any:
     kept = np.zeros(len(v), bool)
     kept[np.argpartition(np.abs(v), -k)[-k:]] = True
     return kept
-
-
-def _norm(a: np.ndarray) -> float:
-    """Without overflow."""
-    largest = float(np.max(np.abs(a)))
-    return largest * float(np.linalg.norm(a / largest)) if largest > 0 else 0.0

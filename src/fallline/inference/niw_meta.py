@@ -30,7 +30,8 @@ collapses for many parameters. Exact curvature, the full form of V, and iteratin
 
 Use it for many related tasks with a few rows each. The diagonal form ignores that a task's parameters can stand in for
 each other, and then overstates the spread between tasks. SGLD understates it, by any factor, where its few steps do
-not reach a task's own parameters. So for few parameters the default is exact curvature in the full form.
+not reach a task's own parameters. So for few parameters, and for convex losses of up to 500, the default is exact
+curvature in the full form.
 """
 
 from __future__ import annotations
@@ -66,7 +67,8 @@ from .tasks import as_stack, as_stream, as_task, count_rows
 __all__ = ["LearntPrior", "TaskPosterior", "niw_meta"]
 
 _MOST_DENSE = 2000  # parameters, where each task has a matrix
-_FEW = 30  # parameters, up to which the curvature is exact by default
+_FEW, _CONVEX = 30, 500  # parameters up to which the curvature is exact by default: for any loss, and for a convex one
+_AT_ONCE = 2**24  # entries of the Hessians of all tasks that are worked on together
 _TOLERANCE, _AT_REST = 1e-4, 1e-2  # changes of the prior in a step of EM: converged, and usable
 
 # ---- learning the prior ----------------------------------------------------------------------------
@@ -102,9 +104,12 @@ class Episodes(eqx.Module):
 
         return jnp.mean(jax.vmap(episode)(jax.random.split(key, (self.batch_size, 3))))
 
-    def of_all(self, fn: Callable[[Loss], Any]) -> Any:
-        """`fn` of the loss of each task, stacked."""
-        return jax.vmap(lambda *task: fn(_summed(self.losses, *task)))(self.tasks, self.lengths)
+    def of_all(self, fn: Callable[[Loss], Any], size: int) -> Any:
+        """`fn` of the loss of each task, stacked; `size` is the number of parameters."""
+        tasks, at_once = (self.tasks, self.lengths), max(_AT_ONCE // size**2, 1)
+        if len(self.lengths) <= at_once:
+            return jax.vmap(lambda *task: fn(_summed(self.losses, *task)))(*tasks)
+        return jax.lax.map(lambda task: fn(_summed(self.losses, *task)), tasks, batch_size=at_once)
 
     def _drawn(self, key: Array) -> Loss:
         if self.lengths is None:
@@ -140,7 +145,7 @@ class _Evidence(Problem):
             value = loss(quadratic.center) + quadratic.mean_under(q) + q.divergence(prior)
             return value, q.mean, q.variance, quadratic.missed
 
-        values, means, variances, missed = self.episodes.of_all(one)
+        values, means, variances, missed = self.episodes.of_all(one, len(prior.mean))
         mean, log_spread = means.mean(axis=0), jnp.log(variances.mean(axis=0) + means.var(axis=0)) / 2
         changes = jnp.concatenate([(mean - prior.mean) / prior.root, log_spread - x["log_spread"], missed])
         return {"value": values.mean(), "change": jnp.abs(changes).max()}, {"mean": mean, "log_spread": log_spread}
@@ -174,7 +179,9 @@ class EM(Solver):
 @eqx.filter_jit
 def _wide_spread(episodes: Episodes, mean: Array) -> Float[Array, " d"]:
     """A start in the units of the data: how far the tasks pull each coordinate, and how little they know of it."""
-    slopes, curvatures = episodes.of_all(lambda loss: (jax.grad(loss)(mean), jnp.diag(jax.hessian(loss)(mean))))
+    slopes, curvatures = episodes.of_all(
+        lambda loss: (jax.grad(loss)(mean), jnp.diag(jax.hessian(loss)(mean))), len(mean)
+    )
     curvature = jnp.abs(curvatures).mean(axis=0)
     return jnp.where(curvature > 0, jnp.sqrt(1 / curvature + jnp.mean((slopes / curvature) ** 2, axis=0)), 1)
 
@@ -359,7 +366,8 @@ def niw_meta(
       a task from a key of `jax.random`.
     - `curvature`: `"sgld"`, or `langevin(…)` with other settings than those for small networks; or `"exact"` for the
       Hessian of a smooth loss, which is Laplace's approximation unless the loss is quadratic. By default it is exact
-      for up to 30 parameters. In 32 bits that needs centered features: calendar years make the Hessian singular.
+      for up to 30 parameters, and up to 500 if the loss is convex. In 32 bits that needs centered features: calendar
+      years make the Hessian singular.
     - `form`: of a task's covariance, `"diagonal"` or `"full"`. By default it is full for exact curvature only.
     - `spread`, `batch_size`: for gradient steps, the first standard deviation of the prior and the tasks of a step.
     - `solver`: by default `optimizer(optax.adam, learning_rate=1e-3)`. For exact curvature and a list of tasks the
@@ -374,8 +382,12 @@ def niw_meta(
     finite or unlike the first, for a loss that is not one number a row, and for matrices of over 2,000 parameters.
     """
     key, (x, rebuild) = check_key(key, "niw_meta"), inputs.split(x0)
+    trace = functools.partial(_traced_losses, loss, x, rebuild)
+    source, lengths, example = as_stream(tasks, key) if callable(tasks) else as_stack(tasks)
     if curvature is None:
-        curvature = "exact" if trees.flat_size(x) <= _FEW else "sgld"
+        size = trees.flat_size(x)
+        is_small = size <= _FEW or (size <= _CONVEX and _is_convex(trace(example), example, trees.flatten(x)))
+        curvature = "exact" if is_small else "sgld"
     elif not isinstance(curvature, Langevin):
         check_choice("curvature", curvature, ("sgld", "exact"))
     local = curvature if isinstance(curvature, Langevin) else langevin() if curvature == "sgld" else laplace
@@ -390,8 +402,6 @@ def niw_meta(
     if (is_exact or is_full) and (size := trees.flat_size(x)) > _MOST_DENSE:
         raise InputError("x0", f"{size} parameters", f"at most {_MOST_DENSE} for exact curvature or the full form")
 
-    trace = functools.partial(_traced_losses, loss, x, rebuild)
-    source, lengths, example = as_stream(tasks, key) if callable(tasks) else as_stack(tasks)
     episodes, mean = Episodes(trace(example), source, lengths, local, is_full, int(batch_size)), trees.flatten(x)
     if is_exact and solver is None and lengths is not None:
         start = {"mean": mean, "log_spread": jnp.log(_wide_spread(episodes, mean))}
@@ -412,6 +422,18 @@ def niw_meta(
     for doubt in (doubts := (*causes.lasting, *of_units)):
         warn(f"tasks: {doubt}")
     return dataclasses.replace(prior, _doubts=doubts)
+
+
+def _is_convex(losses: Traced, task: PyTree, mean: Array) -> bool:
+    """Whether a task's loss curves upward near the start: true of generalized linear models, not of networks."""
+    if is_traced((task, mean)):
+        return False
+    near = mean + 0.1 * jax.random.normal(jax.random.key(0), mean.shape, mean.dtype)
+    hessian = np.asarray(jax.jit(jax.hessian(_summed(losses, task)))(near), float)
+    if not np.isfinite(hessian).all():
+        return False
+    least, *_, most = np.linalg.eigvalsh(hessian)
+    return bool(most > 0 and least >= -1e-4 * most)
 
 
 def _shaped(like: PyTree, rebuild: Callable[[PyTree], PyTree], theta: Array) -> PyTree:

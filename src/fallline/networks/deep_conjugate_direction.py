@@ -159,7 +159,7 @@ def conjugate_directions(
 
 
 def deep_conjugate_direction(
-    product: Callable[[Grid], Grid],
+    product: Any,
     b: Any,
     network: Callable[[Grid], Grid] | None = None,
     *,
@@ -171,7 +171,8 @@ def deep_conjugate_direction(
     """Solve Ax = b with directions from a network (Kaneda et al. 2023).
 
     **Arguments:**
-    - `product`: A, a function from arrays of the shape of `b` to such arrays; symmetric and positive definite.
+    - `product`: A, symmetric and positive definite: a function from arrays of the shape of `b` to such arrays, or a
+      SciPy sparse matrix that multiplies `b.ravel()`.
     - `b`: the right side, a grid of one to three dimensions.
     - `network`: from `learn_directions`, which trains it on one system of a kind; without one the steps are those of
       conjugate gradients.
@@ -183,7 +184,7 @@ def deep_conjugate_direction(
     **Raises:** `InputError` for data that cannot be used, and an operator that is not symmetric.
     """
     b = as_floats("b", b, "a real array")
-    _check_symmetric(product, b)
+    product = _as_product(product, b)
     check_positive("tolerance", tolerance)
     start = jnp.zeros_like(b) if x0 is None else as_floats("x0", x0, f"a real array of shape {b.shape}", ndim=b.ndim)
     if np.shape(start) != np.shape(b):
@@ -197,6 +198,29 @@ def deep_conjugate_direction(
 
 def _itself(r: Grid) -> Grid:
     return r
+
+
+def _as_product(product: Any, like: Any) -> Callable[[Grid], Grid]:
+    """A symmetric operator as a function of grids."""
+    from scipy.sparse import issparse
+
+    if issparse(product):
+        from jax.experimental.sparse import BCOO
+
+        size = np.size(like)
+        if product.shape != (size, size) or np.iscomplexobj(product):
+            got = f"a sparse matrix of shape {product.shape} and type {product.dtype}"
+            raise InputError(
+                "product", got, f"a real one of shape {(size, size)}, for a grid of shape {np.shape(like)}"
+            )
+        matrix = BCOO.from_scipy_sparse(product.astype(jnp.result_type(like)))
+
+        def times(grid: Grid) -> Grid:
+            return (matrix @ grid.ravel()).reshape(grid.shape)
+
+        product = times
+    _check_symmetric(product, like)
+    return product
 
 
 def _check_symmetric(product: Any, like: Any) -> None:
@@ -220,7 +244,7 @@ def _check_symmetric(product: Any, like: Any) -> None:
 
 
 def learn_directions(
-    product: Callable[[Grid], Grid],
+    product: Any,
     shape: Sequence[int],
     *,
     ritz: int = 800,
@@ -233,7 +257,8 @@ def learn_directions(
     """Train a network to propose directions for systems like `product`; it then serves grids of other sizes too.
 
     **Arguments:**
-    - `product`: A, on grids of the given `shape`: take a small one without obstacles.
+    - `product`: A, a function or a sparse matrix, on grids of the given `shape` (one to three axes): take a small
+      one without obstacles.
     - `ritz`: m, at most the size of the grid; `examples`: how many right sides are drawn; `steps`: of Adam, 16 examples
       each.
     - `channels`, `levels`: of the network; each further level doubles how far it sees.
@@ -251,7 +276,7 @@ def learn_directions(
     }.items():
         check_count(name, count, 1)
     grid = jnp.zeros(tuple(map(int, shape)))
-    _check_symmetric(product, grid)
+    product = _as_product(product, grid)
     data_key, network_key, run_key = jax.random.split(check_key(key, "the training"), 3)
     vectors = _right_sides(product, grid, min(ritz, grid.size), examples, data_key)
     problem = DirectionLoss(product, vectors, min(16, examples))

@@ -6,6 +6,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from scipy.signal import convolve
 
 from conformance.checks import compilations
 from fallline.core.errors import InputError
@@ -152,3 +153,15 @@ def test_bad_arguments_are_refused(x32, change, message):
         warnings.simplefilter("ignore")
         blind_deconvolution(**{"codes": MASKS, "data": PHOTOS, "blur": (3, 2), **change})
     assert str(refusal.value).startswith(message)
+
+
+@pytest.mark.parametrize("loss", ["squared", pytest.param("absolute", marks=pytest.mark.slow)])
+def test_a_centered_blur_of_scipy_is_found(x32, loss):
+    rng = np.random.default_rng(0)
+    image, blur = rng.random((16, 15)), rng.random((3, 4)) ** 4
+    masks, blur = rng.choice([-1.0, 1.0], (12, *image.shape)), blur / blur.sum()
+    data = np.stack([convolve(mask * image, blur, mode="same") for mask in masks])
+    found = blind_deconvolution(np.float32(masks), np.float32(data), blur.shape, mode="same", loss=loss)
+    assert found.success
+    np.testing.assert_allclose(found.filter, blur, atol=1e-3)
+    np.testing.assert_allclose(found.signal, image, atol=1e-3)

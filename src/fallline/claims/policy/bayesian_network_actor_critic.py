@@ -91,7 +91,7 @@ EQUILIBRIA = Claim(
     name="better-equilibria",
     statement="Exact policy gradients reach a Nash equilibrium of the coordination game with or without a graph, and "
     "on average a better one with the complete graph, for two and for three agents.",
-    refuted_by="after 10,000 steps, a Nash gap above 1% of the best return in more than 3 of 20 runs, or a gain below "
+    refuted_by="after 10,000 steps, a Nash gap above 1% of the best return in more than 15% of runs, or a gain below "
     "4% of it.",
     kind="comparison",
     source="the convergence theorem and the tabular experiments",
@@ -105,8 +105,8 @@ EQUILIBRIA = Claim(
     judge=_gains_at_equilibria,
     draw=_draw,
     panels=2,
-    finding="The runs reach equilibria, and three agents gain 10.8%. Two gain only 1.6% on these 20 seeds, which are "
-    "too few: a later run of 200 seeds gained 6.5% (0.993 of the best return against 0.929).",
+    finding="The gain varies much between starts: the first 20 seeds, which an earlier run had, gain only 1.6% with "
+    "two agents. The number of seeds was raised to 100 after that run.",
     effects=_gain,
 )
 
@@ -198,8 +198,7 @@ ANNEALED = Claim(
     judge=_gains,
     draw=_draw,
     panels=2,
-    finding="Two agents gain nothing (0.929 of the best return against 0.930), and three gain 2.0%. A later run of "
-    "200 seeds gained 1.9% with either team: most of what the graph gains goes with it.",
+    finding="Some gain stays, but most of what the graph gains goes with it.",
     effects=_gain,
 )
 

@@ -110,8 +110,8 @@ RATES = Claim(
     differs="momentum without the look-ahead in the place of N-PG-IGT",
     judge=_are_ordered,
     draw=_draw_rates,
-    finding="The order holds: the slopes are −0.90, −0.83 and −0.66, and momentum ends 22 times higher than N-PG-IGT. "
-    "But the slope of N-HARPG is 0.18 from the baseline, where 0.15 was allowed; it is 0.10 from the theory's −1.",
+    finding="The order holds, and both slopes are steeper than the theorems ask. That of N-HARPG, −0.90, misses our "
+    "baseline of −1.08 ± 0.15.",
     effects=_within_the_bounds,
 )
 
@@ -207,8 +207,9 @@ POINT_MASS = Claim(
     ],
     draw=_draw_returns,
     precision=32,
-    finding="N-PG-IGT earns 14.2, and 13.5 at worst. But the plain method, with steps that shrink like t^−2/3, earns "
-    "14.5, and 13.9 at worst.",
+    finding="N-PG-IGT earns 14.2, and the plain method, with steps that shrink like t^−2/3, earns 14.5. On fresh "
+    "seeds the order is reversed and the interval includes 0: on this task of two parameters the methods do not "
+    "differ clearly.",
     effects=_earns_more,
 )
 

@@ -124,8 +124,9 @@ RECOVERY = Claim(
     control={"own_units": True},
     differs="each column has a unit of its own, so that the errors do not have equal variances",
     judge=_is_found,
-    finding="In one of three graphs a weight of 0.33 is no edge of the true graph. The regressions in the true order "
-    "have it too: it is an error of the estimates from 1000 rows, not of the search.",
+    finding="The scores are as claimed, but not every graph is exact. In the case that we examined, a weight of 0.33 "
+    "is no edge of the true graph, and the regressions in the true order have it too: it is an error of the estimates "
+    "from 1000 rows, not of the search.",
     draw=lambda measured, axis: curves(
         axis,
         {name: values for name, values in measured.items() if name != "wrong edges"},

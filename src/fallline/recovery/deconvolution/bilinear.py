@@ -22,7 +22,7 @@ import numpy as np
 from jaxtyping import Array, Float
 
 from ...core import trees
-from ...core.errors import InputError, check_count, check_flag, is_traced
+from ...core.errors import InputError, check_choice, check_count, check_flag, is_traced
 from ...core.inputs import as_floats
 from ..losses import square
 from ..operators import Dense
@@ -124,6 +124,7 @@ class Convolutions(eqx.Module):
     - `taps`: the shape of a filter, with as many axes as a signal behind masks; one number with matrices.
     - `masked`: whether `codes` are masks.
     - `is_real`: whether filters, signals and data are real.
+    - `mode`: `"circular"`, or `"same"` for a centered filter and a surround of zeros, as in `scipy.signal.convolve`.
 
     **Raises:** `InputError` for codes that are no finite array, are all zero for a source or equal for two, and for a
     filter that is larger than the data.
@@ -133,10 +134,14 @@ class Convolutions(eqx.Module):
     gain: Float[Array, " s"]
     taps: tuple[int, ...] = eqx.field(static=True)
     grid: tuple[int, ...] = eqx.field(static=True)
+    window: tuple[tuple[int, int], ...] = eqx.field(static=True)  # the samples of `grid` before and after the data
     signal: tuple[int, ...] = eqx.field(static=True)
     is_real: bool = eqx.field(static=True)
 
-    def __init__(self, codes: Any, taps: int | tuple[int, ...], *, masked: bool, is_real: bool = True):
+    def __init__(
+        self, codes: Any, taps: int | tuple[int, ...], *, masked: bool, is_real: bool = True, mode: str = "circular"
+    ):
+        check_choice("mode", mode, ("circular", "same"))
         check_flag("masked", masked)
         check_flag("is_real", is_real)
         expected = f"numbers of shape (sources, {'exposures, *signal' if masked else 'm, n'})"
@@ -146,8 +151,10 @@ class Convolutions(eqx.Module):
         if is_real and jnp.iscomplexobj(codes):
             raise InputError("is_real", True, "False for complex codes")
         self.signal, self.is_real = tuple(codes.shape[2:]), bool(is_real)
-        self.grid = self.signal if masked else (int(codes.shape[1]),)
-        self.taps = check_taps("taps", taps, self.grid)
+        shape = self.signal if masked else (int(codes.shape[1]),)
+        self.taps = check_taps("taps", taps, shape)
+        self.window = tuple(((k - 1) // 2, k // 2) if mode == "same" else (0, 0) for k in self.taps)
+        self.grid = tuple(n + sum(margins) for n, margins in zip(shape, self.window, strict=True))
         _check_apart(codes)
         self.codes = _Masks(jnp.moveaxis(jnp.asarray(codes), 1, 0)) if masked else _Matrices(_stacked(codes))
         self.gain = _power(codes) / math.prod(self.signal)
@@ -159,6 +166,17 @@ class Convolutions(eqx.Module):
     def field(self, v: Array) -> Array:
         """The inverse of `spectrum`."""
         return (jnp.fft.irfftn if self.is_real else jnp.fft.ifftn)(v, self.grid, self._axes)
+
+    def measured(self, y: Array) -> Array:
+        """The spectrum of data, which fill the window of the grid."""
+        return self.spectrum(jnp.pad(y, [(0, 0)] * (y.ndim - len(self.grid)) + list(self.window)))
+
+    def observed(self, v: Array) -> Array:
+        """The data that have this spectrum: the inverse of `measured`."""
+        return self.field(v)[(..., *(slice(a, n - b) for n, (a, b) in zip(self.grid, self.window, strict=True)))]
+
+    def _windowed(self, v: Array) -> Array:
+        return self.measured(self.observed(v)) if any(map(any, self.window)) else v
 
     @property
     def _axes(self) -> tuple[int, ...]:
@@ -178,12 +196,13 @@ class Convolutions(eqx.Module):
         of its derivative with respect to the prediction. One exposure follows the other, to stay in the cache.
         """
         response = self.spectrum(x.filter)
+        inside = [slice(n - sum(margins)) for n, margins in zip(self.grid, self.window, strict=True)]
 
         def one(part: tuple[Any, Array]) -> tuple[Array, Array, Array]:
             codes, data = part
             sent = self.spectrum(codes.mv(x.signal))
-            value, dual = compare(jnp.sum(response * sent, axis=0), data)
-            back = codes.adjoint(self.field(jnp.conj(response) * dual))
+            value, dual = compare(self._windowed(jnp.sum(response * sent, axis=0)), data)
+            back = codes.adjoint(self.field(jnp.conj(response) * dual)[(..., *inside)])
             return value, jnp.conj(sent) * dual, back
 
         first = jax.tree.map(lambda a: a[0], (self.codes, spectra))
@@ -200,11 +219,13 @@ class Convolutions(eqx.Module):
     def mv(self, x: Pair) -> Array:
         """y, of shape (L, *signal); (1, m) with matrices."""
         response = self.spectrum(x.filter)
-        return jax.lax.map(lambda code: self.field(jnp.sum(response * self.spectrum(code.mv(x.signal)), 0)), self.codes)
+        return jax.lax.map(
+            lambda code: self.observed(jnp.sum(response * self.spectrum(code.mv(x.signal)), 0)), self.codes
+        )
 
     def pull(self, x: Pair, v: Array) -> Pair:
         """The gradient of Re⟨v, mv(x)⟩ with respect to x. Each half of it depends on the other half of x alone."""
-        return self.sweep(x, self.spectrum(v), lambda _, data: (jnp.zeros(()), data))[1]
+        return self.sweep(x, self.measured(v), lambda _, data: (jnp.zeros(()), data))[1]
 
     def spectral(self, y: Array) -> Pair:
         """The leading singular pair of each source's part of the adjoint of y, divided by the gain.

@@ -38,8 +38,8 @@ the largest size that the norm of the data allows, and the start is not projecte
 Use it where codes can be chosen: 12 masks of random signs determine a photograph and its blur, and 4 of them do in
 twice as many steps. One photograph without masks has fewer data than unknowns. A blur with nearly all energy in one
 frequency, such as a wide box, is not found, which `incoherence` shows. Masks that block light do not have the mean 0
-that the start needs: subtract the mean over the exposures from masks and photographs. The convolution wraps around at
-the edges; keep them dark.
+that the start needs: subtract the mean over the exposures from masks and photographs. For photographs use
+`mode="same"`: the default, as in the papers, wraps around at the edges and has the blur's origin in its corner.
 """
 
 from __future__ import annotations
@@ -65,6 +65,7 @@ def blind_deconvolution(
     data: Any,
     blur: int | tuple[int, ...],
     *,
+    mode: str = "circular",
     loss: str = "squared",
     incoherence: float | None = None,
     init: str | Pair = "spectral",
@@ -80,6 +81,8 @@ def blind_deconvolution(
       coordinates over m samples.
     - `data`: what was measured, `blur ∗ (mask · signal)` for each mask, of the masks' shape; with a matrix (m,).
     - `blur`: the shape of the blur, such as (15, 15); a number for the same size along each axis.
+    - `mode`: `"circular"`, or `"same"` for a centered blur and a dark surround, as in
+      `scipy.signal.convolve(mask * signal, blur, mode="same")`.
     - `loss`: `"squared"`, or `"absolute"` where some data are grossly wrong.
     - `incoherence`: a bound on μ² of the blur, which turns on the regularizer.
     - `init`, `step_size`, `noise`, `steps`, `key`: as for `nonconvex_demixing`.
@@ -97,6 +100,6 @@ def blind_deconvolution(
         raise InputError("codes", trees.describe(codes), "masks of shape (L, *signal), or a matrix of shape (m, n)")
     taps = check_taps("blur", blur, np.shape(codes)[1:] if np.ndim(data) > 1 else np.shape(codes)[:1])
     options: Mapping[str, Any] = {"loss": loss, "incoherence": incoherence, "init": init, "step_size": step_size}
-    found = nonconvex_demixing(codes[None], data, taps, noise=noise, steps=steps, key=key, **options)
+    found = nonconvex_demixing(codes[None], data, taps, mode=mode, noise=noise, steps=steps, key=key, **options)
     alone = (found.signal[0], found.filter[0], found.incoherence[0])
     return eqx.tree_at(lambda f: (f.signal, f.filter, f.incoherence), found, alone)

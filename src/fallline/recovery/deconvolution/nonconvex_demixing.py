@@ -128,6 +128,7 @@ def nonconvex_demixing(
     data: Any,
     taps: int | tuple[int, ...],
     *,
+    mode: str = "circular",
     loss: str = "squared",
     incoherence: float | None = None,
     init: str | Pair = "spectral",
@@ -143,6 +144,7 @@ def nonconvex_demixing(
       exposures, (s, L, *signal).
     - `data`: the sum that was measured, of shape (m,), or (L, *signal) with masks.
     - `taps`: the length of a filter; with masks its shape.
+    - `mode`: `"circular"`, or `"same"` for the centered convolution of `scipy.signal.convolve(…, mode="same")`.
     - `loss`: `"squared"`, or `"absolute"` where some data are grossly wrong.
     - `incoherence`: a bound on μ² of the filters, which turns on the regularizer.
     - `init`: `"spectral"`, `"random"` or a `Pair(filter, signal)` of arrays with a leading axis of sources.
@@ -175,7 +177,8 @@ def nonconvex_demixing(
     if isinstance(init, str) and not (masked or is_traced(codes) or jnp.iscomplexobj(codes)):
         matrices, backs = map(list, zip(*map(even_columns, np.asarray(codes)), strict=True))
         codes = np.stack(matrices)
-    op = Convolutions(codes, taps, masked=masked, is_real=not (jnp.iscomplexobj(codes) or jnp.iscomplexobj(data)))
+    is_real = not (jnp.iscomplexobj(codes) or jnp.iscomplexobj(data))
+    op = Convolutions(codes, taps, masked=masked, is_real=is_real, mode=mode)
     unknowns = len(codes) * (math.prod(op.taps) + math.prod(op.signal) - 1)
     if undetermined := _is_undetermined(data.size, unknowns, math.prod(op.taps)):
         warn(f"data: {data.size} numbers for {unknowns} unknowns, so that many answers explain them; measure more")
@@ -227,7 +230,7 @@ def _prepared(
         most = jnp.where(most > _ROUNDING, most, _DARK)
         trusted = times(jnp.where(size > most, most / jnp.where(size > 0, size, 1), 1), y)
     norm = jnp.linalg.norm(trusted.reshape(-1))
-    problem = PairFit(op, op.spectrum(y / norm), incoherence, robust)
+    problem = PairFit(op, op.measured(y / norm), incoherence, robust)
     if isinstance(init, Pair):
         return problem, Pair(init.filter, init.signal / (norm * largest)), norm * largest
     if init == "spectral":

@@ -51,9 +51,9 @@ class PairFit(Problem):
         off = u - y
         if not self.robust:
             return self.op.energy(off) / 2, off
-        off = self.op.field(off)
+        off = self.op.observed(off)
         size, count = modulus(off), off.size * len(self.spectra)
-        return jnp.sum(size) / count, self.op.spectrum(times(1 / (count * jnp.where(size > 0, size, 1)), off))
+        return jnp.sum(size) / count, self.op.measured(times(1 / (count * jnp.where(size > 0, size, 1)), off))
 
     def _regularizer(self, x: Pair) -> Float[Array, ""]:
         """½ (G(‖h‖²/2d) + G(‖x‖²/2d) + Σⱼ G(|ĥⱼ|²/8dμ²)), G(z) = max(z − 1, 0)², d the largest ‖h‖ ‖x‖ of such data."""
@@ -71,7 +71,7 @@ class PairFit(Problem):
         """
         if not self.robust:
             return jnp.sqrt(2 * self.op.sweep(x, self.spectra, self._compare)[0])
-        y, predicted = self.op.field(self.spectra), self.op.mv(x)
+        y, predicted = self.op.observed(self.spectra), self.op.mv(x)
         light, off = modulus(predicted), modulus(predicted - y)
         bright = light > _BRIGHT * jnp.sqrt(jnp.mean(light**2))
         kept = bright & (off <= 5 * jnp.nanmedian(jnp.where(bright, off, jnp.nan)))
@@ -80,7 +80,7 @@ class PairFit(Problem):
 
     def beside_mean(self, x: Pair) -> BesideMean:
         """The misfit beside that of the mean of the data; with `robust` of those that are no outliers."""
-        y = self.op.field(self.spectra)
+        y = self.op.observed(self.spectra)
         off = modulus(self.op.mv(x) - y) if self.robust else 0 * modulus(y)
         baseline = beside_mean(off, y, off <= 5 * jnp.quantile(off, 0.75) if self.robust else True).baseline
         return BesideMean(baseline, self.misfit(x) / baseline)
