@@ -30,7 +30,7 @@ def as_matrix(A: Any) -> Any:
 
     if sparse.issparse(A) and A.ndim == 2 and not np.iscomplexobj(A):
         matrix = sparse.csr_array(A, dtype=float)
-    elif isinstance(A, LinearOperator) and not np.iscomplexobj(A):
+    elif isinstance(A, LinearOperator) and np.dtype(A.dtype).kind != "c":
         matrix = A
         try:
             A.rmatvec(np.ones(A.shape[0]))
@@ -142,7 +142,7 @@ class Fit:
         """Some columns of A, as an array."""
         if isinstance(self.A, np.ndarray):
             return self.A[:, kept]
-        found = [self.A @ np.eye(1, len(kept), place)[0] for place in np.flatnonzero(kept)]
+        found = [self.A @ np.eye(1, len(kept), int(place))[0] for place in np.flatnonzero(kept)]
         return np.reshape(found, (-1, len(self.y))).T
 
 
@@ -182,7 +182,7 @@ class SmoothLoss(Fit):
                 raise InputError("loss", got, "loss(predictions, y), written with jax.numpy") from error
             if getattr(each, "shape", None) != y.shape:
                 raise InputError("loss", f"a function that returns {trees.describe(each)}", "one loss for each row")
-            self._total = jax.jit(jax.value_and_grad(lambda z, y: jnp.sum(loss(z, y))))
+            self._total = jax.jit(jax.value_and_grad(lambda z, y: jnp.sum(jnp.asarray(loss(z, y)))))
         value, slopes = self._at(zero, y)
         if not (np.isfinite(value) and np.isfinite(slopes).all()):
             raise InputError("loss", "NaN or infinity", "a loss that is finite at predictions of 0, with its slope")

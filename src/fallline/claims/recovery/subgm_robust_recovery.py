@@ -128,7 +128,7 @@ def _draw_errors(measured: Measured, ranks: Any, starts: Any) -> None:
     starts.set(xlabel="size of the start α", title="p = 0.3, no bound on the rank")
 
 
-def _robust(measured: Measured, seeds: int) -> Effects:
+def _below_least_squares(measured: Measured, seeds: int) -> Effects:
     *_, widest = measured["by rank"]["p = 0.3"].values()
     yield ratio("30% outliers, largest rank: error over that of least squares", widest, measured["least squares"], "<")
 
@@ -152,7 +152,7 @@ OUTLIERS = Claim(
     judge=_robust,
     draw=_draw_errors,
     panels=2,
-    effects=_robust,
+    effects=_below_least_squares,
 )
 
 
