@@ -1,4 +1,4 @@
-"""Two levels: choose weights, penalties or features by what a model that is trained with them does."""
+"""Bilevel optimization: hyperparameters, example weights and other problems with a nested minimization."""
 
 from .bilevel_penalty import bilevel_penalty, bilevel_penalty_single_loop
 from .blocks import BilevelBlocks

@@ -1,4 +1,4 @@
-"""Penalty methods for two levels: first derivatives only, and the lower level may have many solutions.
+"""Penalty methods for bilevel optimization: first derivatives only, and the lower level may have many solutions.
 
 Solves min over x ∈ X of ψ(x) = min over y ∈ S(x) of f(x, y), where S(x) = argmin over y ∈ Y of g(x, y). The lower level
 becomes a penalty with σ > 0, and the penalized function has a gradient without second derivatives:
@@ -32,13 +32,14 @@ samples in the double loop and O(ε⁻⁵) in the single one. Without the error 
 [−1, 1] it does not. (The numbers of theorem and algorithms, and the form of the averaging, are from memory.)
 
 Departures: in the single loop all gradients are taken at one point, before y and z move, so that one sample serves all.
-γ is 1/(2 (L_g + σ L_f) + 1/ρ) by default, with the curvatures measured at the start by 40 products, which count as
-gradients of their level. Without γ and Y, a badly conditioned y of up to 64 numbers steps in the metric of σ f + g
-(`bilevel.metric`).
+γ is 1/(2 (L_g + σ L_f) + 1/ρ) by default, with the curvatures measured at the start by 40 Hessian–vector products,
+which count as gradients of their level. Without γ and Y, a badly conditioned y of up to 64 entries steps in the metric
+of σ f + g (`bilevel.metric`).
 
 Use it where g has many minimizers, where second derivatives are out of reach, or where Y has bounds. The answer is off
-by about σ: halve `sigma` and compare. `step_size` must fall with σ where `lower_steps` are few. In 32 bits the
-difference of gradients loses all digits for σ below 1e-4. With strongly convex g and cheap products `bo_rep` is exact.
+by about σ: halve `sigma` and compare. `step_size` must fall with σ where `lower_steps` are few. In float32 the
+difference of gradients loses all digits for σ below 1e-4. With strongly convex g and cheap Hessian–vector products
+`bo_rep` is exact.
 """
 
 from __future__ import annotations
@@ -291,9 +292,10 @@ def bilevel_penalty(
     - `tolerance`: with constant σ and without minibatches the run ends where ‖∇ψ_σ‖ and the last moves of y and z,
       divided by γ, are at most this, or at most what rounding makes of them, up to 1,000 times this.
 
-    A step takes T + 1 gradients of f and 2 T + 2 of g. The state has `hypergradient_norm`, ‖∇ψ_σ‖, for records.
+    A step takes T + 1 gradients of f and 2 T + 2 of g. The state has `hypergradient_norm`, ‖∇ψ_σ‖, which can be
+    recorded.
 
-    **Raises:** `InputError` for numbers out of range.
+    **Raises:** `InputError` for values out of range.
     """
     _check(step_size, sigma, decay, lower_step_size, averaging)
     check_count("lower_steps", lower_steps, 1)
@@ -319,7 +321,7 @@ def bilevel_penalty_single_loop(
 
     A step takes 2 gradients of f and 4 of g, on one sample of each. The run ends at its step limit.
 
-    **Raises:** `InputError` for numbers out of range.
+    **Raises:** `InputError` for values out of range.
     """
     _check(step_size, sigma, decay, lower_step_size, averaging)
     _check_share("weight", weight)

@@ -1,4 +1,4 @@
-"""Many problems of two levels that share x: one weighting for fifty models, one representation for a hundred tasks.
+"""Many bilevel problems that share x: one weighting for fifty models, one representation for a hundred tasks.
 
 min over x of (1/m) Σ f_i(x, y_i(x)),   y_i(x) = argmin_y g_i(x, y)
 """
@@ -23,8 +23,8 @@ __all__ = ["BilevelBlocks"]
 
 
 class BilevelBlocks(Bilevel):
-    """The mean of m problems of two levels with the same x. The point is a pair `(x, y)`; each leaf of y has a leading
-    axis of length m.
+    """The mean of m bilevel problems with the same x. The point is a pair `(x, y)`; each leaf of y has a leading axis
+    of length m.
 
     **Arguments:**
     - `upper`, `lower`: f and g of a block, functions `(x, y_i, batch) -> scalar`, the mean over the rows of the batch.
@@ -76,7 +76,7 @@ class BilevelBlocks(Bilevel):
 
     @property
     def prices(self) -> Mapping[str, float]:
-        """A gradient of one block costs 1/m, and with minibatches the share of their rows of that."""
+        """A gradient of one block costs 1/m, and with minibatches the fraction of their rows of that."""
         share = 1.0 if self.batch_size is None else min(1.0, self.batch_size / self.size)
         price = share / self.blocks
         return {**COST, "upper_gradient": price, "lower_gradient": price, "lower_product": 2 * price}

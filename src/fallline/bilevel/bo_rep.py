@@ -1,4 +1,4 @@
-"""BO-REP: two levels where the upper one is much steeper in some places than in others.
+"""BO-REP: bilevel optimization where the upper objective has unbounded smoothness.
 
 Solves min_x Φ(x) = f(x, y*(x)), y*(x) = argmin_y g(x, y), for g smooth and strongly convex in y. f may have curvatures
 that grow with its gradient, as with recurrent networks. Only the direction of the averaged gradient is used:
@@ -25,15 +25,15 @@ Analysis*, ICLR 2024 (arXiv 2401.09587), Algorithm 1.
 Guarantee: for a curvature of f of at most L₀ + L₁ ‖∇f‖ the mean of ‖∇Φ‖ over K = Õ(ε⁻⁴) steps is at most ε with high
 probability, with η = Θ(ε³) and 1 − β = Θ(ε²) (the orders from memory).
 
-Departures: γ and ν are 1/(2 L) by default. L is the largest curvature of g, measured at the start by 20 products and
-followed by one in each step. Without γ, ν and R, a badly conditioned y of up to 64 numbers steps in the metric of g
-(`bilevel.metric`). The refinement has three epochs, and its details are from memory.
+Departures: γ and ν are 1/(2 L) by default. L is the largest curvature of g, measured at the start by 20 Hessian–vector
+products and followed by one in each step. Without γ, ν and R, a badly conditioned y of up to 64 entries steps in the
+metric of g (`bilevel.metric`). The refinement has three epochs, and its details are from memory.
 
-Use it where plain steps diverge or need another step size for each start. Where f has a bounded curvature, a plain step
-(`normalized=False`) is as good. Steps of length η never settle: the end is within about η of a stationary point. Run
-again from it with a tenth of η and `refinement=0`. The linear system needs ν below 2/L and follows slowly where g has
-small curvatures; `bilevel_penalty` does without it. For training examples with doubtful labels `example_weights` does
-all of this.
+Use it where plain steps diverge or need another step size for each initial point. Where f has a bounded curvature, a
+plain step (`normalized=False`) is as good. Steps of length η never settle: the end is within about η of a stationary
+point. Run again from it with a tenth of η and `refinement=0`. The linear system needs ν below 2/L and follows slowly
+where g has small curvatures; `bilevel_penalty` does without it. For training examples with noisy labels
+`example_weights` does all of this.
 """
 
 from __future__ import annotations
@@ -182,7 +182,7 @@ def _rate(given: Any, steepness: Float[Array, ""]) -> Any:
 def _settle(
     problem: Any, x: PyTree, start: PyTree, steps: Any, rate: Any, radius: Any, key: Array | None, metric: Metric | None
 ) -> PyTree:
-    """So many steps down g(x, ·), each projected onto the ball around the start."""
+    """So many steps down g(x, ·), each projected onto the ball around the initial point."""
 
     def step(t: Any, y: PyTree) -> PyTree:
         sample = problem.lower_sample(None if key is None else jax.random.fold_in(key, t))
@@ -211,15 +211,16 @@ def bo_rep(
     - `step_size`: η, the length of a step of x; without `normalized` the factor of the gradient.
     - `momentum`: β, at least 0 and below 1.
     - `period`, `lower_steps`: every I-th step y takes N steps; between them it rests. 1 and 1 move it with x.
-    - `lower_step_size`, `system_step_size`: γ and ν; measured by default, which takes one more product in each step.
+    - `lower_step_size`, `system_step_size`: γ and ν; measured by default, which takes one more Hessian–vector product
+      in each step.
     - `radius`: R, how far y may move at once.
     - `refinement`: steps of y before the first step of x; 0 for a y that is solved already.
     - `normalized`: False takes steps in proportion to the gradient.
 
     A step takes 2 gradients of f, 2 products with second derivatives of g, and on average N/I gradients of g. The run
-    ends at its step limit. The state has `hypergradient_norm`, that of the averaged gradient, for records.
+    ends at its step limit. The state has `hypergradient_norm`, that of the averaged gradient, which can be recorded.
 
-    **Raises:** `InputError` for numbers out of range; with the problem, for a set of y.
+    **Raises:** `InputError` for values out of range; with the problem, for a set of y.
     """
     check_positive("step_size", step_size)
     check_fraction("momentum", momentum)

@@ -1,4 +1,4 @@
-"""Problems of two levels with constraints that tie x and y together: budgets, shares, bounds that are learned.
+"""Bilevel problems with constraints that tie x and y together: budgets, shares, bounds that are learned.
 
 min over (x, y) ∈ C of f(x, y),   y ∈ argmin over y' of { g(x, y') : (x, y') ∈ C }
 """

@@ -49,7 +49,8 @@ class ExampleWeights(Result):
     **Fields:**
     - `weights`: a number from 0 to 1 for each example, as an array; below 1/2 the example is doubted.
     - `classes`: the labels, in the order of the columns of `probabilities`.
-    - `accuracy`: the share of trusted rows whose class is found by models that were weighted and trained without them.
+    - `accuracy`: the fraction of trusted rows whose class is found by models that were weighted and trained without
+      them.
     - `plain_accuracy`: the same for a model of all examples without weights, which does not see the trusted rows.
     - `trusted_accuracy`: the same for models of the other trusted rows alone.
     - `x`: the weights; `success`: whether `accuracy` is above `guessed`, that of the commonest class for all rows.
@@ -163,7 +164,7 @@ def example_weights(X: Any, y: Any, trusted: tuple[Any, Any], *, key: Array | in
 
 
 def _rows(argument: str, X: Any, columns: int | None = None) -> Float[np.ndarray, "rows d"]:
-    """Rows of numbers in 64 bits."""
+    """Rows of numbers in float64."""
     expected = "an array of shape (rows, columns)" if columns is None else f"rows of {columns} numbers, as the examples"
     with jax.enable_x64(True):
         rows = np.asarray(as_floats(argument, X, expected, ndim=2), np.float64)

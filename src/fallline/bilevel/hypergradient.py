@@ -35,8 +35,8 @@ def reference_hypergradient(
     - `active`: h, a function of y with the constraints that hold with equality there, as one array; their multipliers
       are found from ∇_y L = 0. None for a lower level without constraints at y.
 
-    The cost grows with the cube of the size of y. Directions count as flat where the curvature is
-    below 1e-10 of the largest (in 32 bits 1e-5).
+    The cost grows with the cube of the size of y. Directions count as flat where the curvature is below 1e-10 of the
+    largest (in float32 1e-5).
 
     **Returns:** a pytree like x.
 

@@ -1,4 +1,4 @@
-"""LV-HBA: two levels with constraints that tie x and y together, by first derivatives.
+"""LV-HBA: first-order bilevel optimization with constraints that couple x and y.
 
 Solves min f(x, y) over (x, y) ∈ C, where y minimizes g(x, ·) under the constraints h(x, ·) ≤ 0 of C. g and h are convex
 in y, not strongly, so that the lower level may have many solutions. A point solves it if g does not exceed a smoothed
@@ -27,7 +27,7 @@ Approach and Hessian-free Algorithm*, ICLR 2024 (arXiv 2401.16164), Algorithm 1.
 Guarantee: with small constant steps and p in (0, 1/2) the least residual of K steps is O(K^−(1/2 − p)), and g − v is
 O(K^−p) (the rates from memory).
 
-Departures: multipliers of equations are in [−r, r].
+Departures: multipliers of equality constraints are in [−r, r].
 
 Use it where bounds or budgets of the lower level depend on x. The steps of θ and λ turn around each other: η must be
 small against 1/γ₁ + 1/γ₂ over the squared gradients of h, so scale h (the sets of `parts.polyhedra` are scaled). The
@@ -138,7 +138,7 @@ class LvHba(Solver):
 
 
 def _warn(reached: Any) -> None:
-    """Called while the run goes on; under `vmap` for each lane, whether it has reached the limit or not."""
+    """Called while the run continues; under `vmap` for each batch element, whether it has reached the limit or not."""
     if reached:
         warn("lv_hba: a multiplier has reached `limit`, so that the lower level is no longer solved; raise it")
 
@@ -162,12 +162,12 @@ def lv_hba(
     - `proximity`, `multiplier_proximity`: γ₁ and γ₂.
     - `penalty`, `growth`: c_k = `penalty` (k + 1)^`growth`, with an exponent above 0 and below 1/2.
     - `limit`: r, the largest multiplier. A warning says where one reaches it.
-    - `tolerance`: the run ends where no variable moves faster than this in a step, relative to its step size. 32 bits
-      cannot show that: there it goes on to the step limit.
+    - `tolerance`: the run ends where no variable moves faster than this in a step, relative to its step size. float32
+      cannot show that: there it continues to the step limit.
 
     A step takes 1 gradient of f, 3 of g and h, and a projection onto C. The state has `moved` and `multipliers`.
 
-    **Raises:** `InputError` for numbers out of range.
+    **Raises:** `InputError` for values out of range.
     """
     numbers = {
         "step_size": step_size,

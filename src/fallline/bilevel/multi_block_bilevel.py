@@ -1,4 +1,4 @@
-"""BSVRB: many lower problems that share x, of which each step visits a few.
+"""BSVRB: bilevel optimization with many lower-level problems that share x, of which each step visits a few.
 
 Solves min over x of F(x) = (1/m) Σ f_i(x, y_i(x)), y_i(x) = argmin_y g_i(x, y), with strongly convex g_i. A step draws
 I blocks and a minibatch of each. The estimates s_i of ∇_y g_i, and u_i or H_i, follow their moving targets by MSVR, and
@@ -28,9 +28,9 @@ only for I < m).
 Departures: γ is 1 − α by default. That of the paper, `msvr_gamma(m, I, α)` of `parts.recursive_momentum`, is about m/I,
 for the steps since the last visit; on a noisy quadratic problem with I = m/10 it diverged for α = 0.1 and was no better
 for α = 0.5. The estimates begin with a sample of every block. d_i is at most 2 m/I, or a rare visit would take too long
-a step. τ is I/(2 m L) by default, with the largest curvature L of the blocks measured at the start by 20 products for
-each; λ is L/1000. In version 2 without τ and V, a badly conditioned y_i of up to 64 numbers steps in the metric of g_i
-(`bilevel.metric`), with L = 1.
+a step. τ is I/(2 m L) by default, with the largest curvature L of the blocks measured at the start by 20 Hessian–vector
+products for each; λ is L/1000. In version 2 without τ and V, a badly conditioned y_i of up to 64 entries steps in the
+metric of g_i (`bilevel.metric`), with L = 1.
 
 Use it where there are too many lower problems to visit all in a step. On a small quadratic problem a plain method with
 one tuned average (SOBA) was as good, and better under strong noise. Version 1 inverts a matrix for each block and step:
@@ -301,7 +301,7 @@ def multi_block_bilevel(
     radius: float = math.inf,
     smallest_curvature: float | None = None,
 ) -> MultiBlockBilevel:
-    """BSVRB (Hu et al. 2023) for `BilevelBlocks`; needs a random key.
+    """BSVRB (Hu et al. 2023) for `BilevelBlocks`; needs a PRNG `key`.
 
     **Arguments:**
     - `step_size`: η.
@@ -314,11 +314,11 @@ def multi_block_bilevel(
     - `radius`: V, a bound on ‖v_i‖ in version 2.
     - `smallest_curvature`: λ, below every curvature of g_i, in version 1.
 
-    A step asks each block drawn at two points: a gradient of f, one of g and a product with second derivatives of g, in
-    version 1 as many more products as y_i has numbers. The run ends at its step limit; the state has
-    `hypergradient_norm`, ‖z‖, for records.
+    A step evaluates each sampled block at two points: a gradient of f, one of g and a product with second derivatives
+    of g, in version 1 as many more products as y_i has numbers. The run ends at its step limit; the state has
+    `hypergradient_norm`, ‖z‖, which can be recorded.
 
-    **Raises:** `InputError` for numbers out of range; with the problem, for more blocks than it has.
+    **Raises:** `InputError` for values out of range; with the problem, for more blocks than it has.
     """
     check_positive("step_size", step_size)
     if blocks is not None:

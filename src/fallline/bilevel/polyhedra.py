@@ -176,7 +176,7 @@ def _active_set(
 
 
 def _system(rows_name: str, sides_name: str, rows: Any, sides: Any) -> tuple[np.ndarray, np.ndarray]:
-    """The rows and right sides in 64 bits."""
+    """The rows and right sides in float64."""
     rows = np.asarray(as_floats(rows_name, rows, "a matrix with a row for each condition", ndim=2), np.float64)
     expected = f"{len(rows)} numbers, one for each row of {rows_name}"
     sides = np.asarray(as_floats(sides_name, sides, expected, ndim=1), np.float64)

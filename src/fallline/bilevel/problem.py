@@ -1,4 +1,4 @@
-"""Problems of two levels: minimize f(x, y) over x, where y is a solution of its own problem, which depends on x.
+"""Bilevel problems: minimize f(x, y) over x, where y is a solution of its own problem, which depends on x.
 
     min over x ∈ X of f(x, y*(x)),   y*(x) ∈ argmin over y ∈ Y of g(x, y)
 
@@ -150,7 +150,7 @@ class Bilevel(Problem):
 
     @property
     def prices(self) -> Mapping[str, float]:
-        """A gradient of one level costs 1 with all data; with minibatches it is the share of their rows."""
+        """A gradient of one level costs 1 with all data; with minibatches it is the fraction of their rows."""
         share = 1.0 if self.batch_size is None else min(1.0, self.batch_size / self.size)
         return {**COST, "upper_gradient": share, "lower_gradient": share, "lower_product": 2 * share}
 
@@ -161,7 +161,7 @@ class Bilevel(Problem):
         self.check_lower(*pair(x), self.lower_data)
 
     def check_lower(self, x: PyTree, y: PyTree, data: PyTree) -> None:
-        """Refuse a function `lower` that fails or does not return a real scalar."""
+        """Reject a function `lower` that fails or does not return a real scalar."""
         out = guard("lower", self.label, lambda: jax.eval_shape(self.lower_value, x, y, data))
         leaves = jax.tree.leaves(out)
         if len(leaves) != 1 or leaves[0].shape != () or not jnp.issubdtype(leaves[0].dtype, jnp.floating):
@@ -185,7 +185,7 @@ class Bilevel(Problem):
 
 
 def check_set(argument: str, value: Any, *, optional: bool = True) -> None:
-    """Refuse anything but a set with a projection, or None where it is optional."""
+    """Reject anything but a set with a projection, or None where it is optional."""
     if (value is None and optional) or (isinstance(value, Prox) and hasattr(value, "project")):
         return
     got = f"the class {value.__name__}" if isinstance(value, type) else type(value).__name__

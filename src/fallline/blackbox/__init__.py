@@ -1,4 +1,4 @@
-"""Methods that see values only: simulations, rules with jumps, other people's code."""
+"""Derivative-free (black-box) optimization: simulators, discontinuous functions, external code."""
 
 from .consensus_based_optimization import consensus_based_optimization, consensus_hopping
 from .estimators import central_differences, forward_differences

@@ -1,8 +1,8 @@
-"""Consensus-based optimization: a cloud of particles drifts to where its values are low.
+"""Consensus-based optimization: derivative-free global minimization by a swarm of particles.
 
-Solves min E(x) for a function of which only values are known; it may have kinks, jumps and many local minima. Particles
-v₁ … v_N drift to their consensus, a mean with weights that favor low values, and shake the more the farther they are
-from it:
+Solves min E(x) for a function of which only values are known; it may be nonsmooth or discontinuous, with many local
+minima. Particles v₁ … v_N drift to their consensus, a mean with weights that favor low values, with noise that grows
+with their distance from it:
 
     c_α(V) = Σᵢ wᵢ vᵢ / Σᵢ wᵢ,   wᵢ = exp(−α E(vᵢ))
     vᵢ ← vᵢ − λ Δt (vᵢ − c) + σ √Δt D(vᵢ − c) ξᵢ,   ξᵢ ~ N(0, I)
@@ -34,8 +34,8 @@ above the theorem's √(2λ): each particle still approaches the consensus, by a
 find better minima.
 
 Use it where derivatives are missing or mislead, in up to some 30 dimensions; `fallline.blackbox.search` is the same
-between bounds, in one call. CMA-ES (the package `cma`) needs a half to a third of the calls, and far fewer in a curved
-valley. With isotropic noise and (d − 2)σ² > 2λ the cloud grows without end.
+between bounds, in one call. CMA-ES (the package `cma`) needs a half to a third of the function evaluations, and far
+fewer in a curved valley. With isotropic noise and (d − 2)σ² > 2λ the cloud grows without end.
 """
 
 from __future__ import annotations
@@ -238,7 +238,7 @@ def consensus_based_optimization(
     largest_noise: float = math.inf,
     gradient_drift: float | None = None,
 ) -> ConsensusBasedOptimization:
-    """Consensus-based optimization (Riedl et al. 2023), from values only; needs a random key.
+    """Consensus-based optimization (Riedl et al. 2023), derivative-free; needs a PRNG `key`.
 
     **Arguments:**
     - `step_size`: Δt.
@@ -254,7 +254,7 @@ def consensus_based_optimization(
     it has a convex one (`simulator(fn, within=Box(0, 1))`). Nothing here can tell a global minimum from another one:
     compare runs with several keys.
 
-    **Raises:** `InputError` for numbers out of range; a warning where the noise is so large that the cloud grows.
+    **Raises:** `InputError` for values out of range; a warning where the noise is so large that the cloud grows.
     """
     for name, number in {"step_size": step_size, "spread": spread, "drift": drift}.items():
         check_positive(name, number)
@@ -279,14 +279,14 @@ def consensus_based_optimization(
 def consensus_hopping(
     spread: float = 0.5, *, particles: int = 200, alpha: float = 100.0, cooling: float = 1.0
 ) -> ConsensusHopping:
-    """Consensus hopping (Riedl et al. 2023): each cloud is drawn anew around the last consensus; needs a random key.
+    """Consensus hopping (Riedl et al. 2023): each cloud is drawn anew around the last consensus; needs a PRNG `key`.
 
     **Arguments:** `spread` — σ̃, in the units of x; `cooling` — at most 1; σ̃ is multiplied, and α divided, by it at
     each step; `particles`, `alpha` — as for `consensus_based_optimization`.
 
     `solution.state.implied_gradient` estimates the gradient at `x`, if `alpha` is finite.
 
-    **Raises:** `InputError` for numbers out of range.
+    **Raises:** `InputError` for values out of range.
     """
     check_positive("spread", spread)
     _check_cloud(particles, alpha, cooling)

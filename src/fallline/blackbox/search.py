@@ -107,8 +107,8 @@ def search(
     - `progress`: a bar on stderr; `"auto"` shows it in a terminal after a second.
 
     The first Ctrl-C ends the search with what it has found. CMA-ES (the package `cma`) needs a half to a third of the
-    calls, and a twentieth in a long curved valley: take it where a call takes minutes, or where the runs never agree.
-    Where the function has derivatives, `fallline.minimize` needs far fewer.
+    function evaluations, and a twentieth in a long curved valley: take it where a call takes minutes, or where the runs
+    never agree. Where the function has derivatives, `fallline.minimize` needs far fewer.
 
     **Raises:** `InputError` where an argument cannot be used, where the function fails, where it does not return a real
     number, and where it has none at any point of the first clouds.

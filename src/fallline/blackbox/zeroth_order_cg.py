@@ -1,4 +1,4 @@
-"""Conditional gradients from values only: stay in a set without projections, and without derivatives.
+"""Zeroth-order Frank–Wolfe: constrained minimization without projections or derivatives.
 
 Solves min f(x) over a bounded convex set X, with f(x) = E F(x, ξ) of which only values are known. A step needs an
 estimate ḡ of the gradient (`forward_differences`) and the linear minimization s(g) = argmin_{u ∈ X} ⟨g, u⟩ of the set:
@@ -30,8 +30,8 @@ minimizations and O(d/ε⁴) values; for a convex f an error of ε after O(1/ε)
 Departures: the theorem for a non-convex f is about an iterate drawn at random, which is the last one of a run with a
 random number of steps. ICG ends after 1,000 rounds in any case. The number of directions does not grow with k.
 
-Use it where a simulator must stay within a set that is hard to project on, or where corners are likely answers.
-With derivatives, or in a few dimensions, other methods need far fewer calls.
+Use it where a simulator must stay within a set that is hard to project on, or where corners are likely answers. With
+derivatives, or in a few dimensions, other methods need far fewer function evaluations.
 """
 
 from __future__ import annotations
@@ -175,7 +175,7 @@ def inexact_projection(
 def zeroth_order_cg(step_size: float | None = None, *, estimator: Differences = _ESTIMATOR) -> ZerothOrderCG:
     """The zeroth-order conditional gradient method (Balasubramanian and Ghadimi 2018, Algorithm 1).
 
-    It needs a random key, and a problem with a bounded set: `simulator(fn, within=Box(0, 1))`.
+    It needs a PRNG `key`, and a problem with a bounded set: `simulator(fn, within=Box(0, 1))`.
 
     **Arguments:**
     - `step_size`: α, at most 1; 1/√N for N steps on a non-convex function. None takes α_k = 6/(k + 5), for convex ones.
@@ -183,7 +183,7 @@ def zeroth_order_cg(step_size: float | None = None, *, estimator: Differences = 
 
     `record=("value", "gap")` shows how far from a solution the run is, as far as the estimates tell.
 
-    **Raises:** `InputError` for numbers out of range; a run raises it for a start outside of the set.
+    **Raises:** `InputError` for values out of range; a run raises it for an initial point outside of the set.
     """
     if step_size is not None:
         check_positive("step_size", step_size)
@@ -201,7 +201,7 @@ def projected_zeroth_order_cg(
     **Arguments:** `step_size` — 1/γ, the paper's 1/(2L); `tolerance` — μ, of the projections, in the units of f;
     `estimator` — as for `zeroth_order_cg`. `state.rounds` counts the linear minimizations.
 
-    **Raises:** `InputError` for numbers out of range.
+    **Raises:** `InputError` for values out of range.
     """
     return _projected(step_size, tolerance, estimator, accelerated=False)
 
@@ -214,7 +214,7 @@ def accelerated_zeroth_order_cg(
     **Arguments:** `step_size` — 1/L for an L-smooth function; `tolerance` — k μ_k, the paper's L D₀/N; `estimator` — as
     for `zeroth_order_cg`.
 
-    **Raises:** `InputError` for numbers out of range.
+    **Raises:** `InputError` for values out of range.
     """
     return _projected(step_size, tolerance, estimator, accelerated=True)
 
@@ -242,7 +242,7 @@ def paper_schedule(
     `dimension` d; `smoothness` L; `gradient_bound` ≥ ‖∇f‖ on the set; `noise` σ, the standard deviation of the gradient
     of F; `distance` D₀ ≥ ‖x₀ − x*‖².
 
-    **Raises:** `InputError` for another method and for numbers out of range.
+    **Raises:** `InputError` for another method and for values out of range.
     """
     check_choice("method", method, ("non-convex", "convex", "projected", "accelerated"))
     check_count("steps", steps, 1)

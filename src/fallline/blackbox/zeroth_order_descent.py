@@ -1,4 +1,4 @@
-"""Gradient, sparse and Newton steps from values only.
+"""Gradient, sparse and Newton steps from function values.
 
 Minimizes f(x) = E F(x, ξ) over all x, with the estimates ḡ and H̄ of `estimators` (G is that of a single direction):
 
@@ -149,14 +149,14 @@ def cubic_step(g: Float[Array, " n"], hessian: Float[Array, "n n"], lipschitz: A
 
 
 def zeroth_order_sgd(step_size: float, *, estimator: Differences = _ONE) -> ZerothOrderSGD:
-    """Stochastic gradient descent from values (Balasubramanian and Ghadimi 2018, Algorithm 5); needs a random key.
+    """Zeroth-order SGD (Balasubramanian and Ghadimi 2018, Algorithm 5); needs a PRNG `key`.
 
     **Arguments:** `step_size` — γ, about 1/(4 L s log d) where s of d coordinates matter, 1/(4 L (d + 4)) where all do;
     `estimator` — by default one direction a step, for two values.
 
     Points stay in the problem's set, if it has one.
 
-    **Raises:** `InputError` for numbers out of range.
+    **Raises:** `InputError` for values out of range.
     """
     check_positive("step_size", step_size)
     check_estimator(estimator)
@@ -166,12 +166,12 @@ def zeroth_order_sgd(step_size: float, *, estimator: Differences = _ONE) -> Zero
 def truncated_zeroth_order_sgd(
     step_size: float, sparsity: int, *, estimator: Differences | None = None
 ) -> TruncatedZerothOrderSGD:
-    """Steps that keep the largest entries (Balasubramanian and Ghadimi 2018, Algorithm 6); needs a random key.
+    """Steps that keep the largest entries (Balasubramanian and Ghadimi 2018, Algorithm 6); needs a PRNG `key`.
 
     **Arguments:** `step_size` — γ, about 1/(2L); `sparsity` — ŝ, about twice the number of entries that are not 0 at
     the minimum; `estimator` — by default `forward_differences` along 4 ŝ log d directions.
 
-    **Raises:** `InputError` for numbers out of range.
+    **Raises:** `InputError` for values out of range.
     """
     check_positive("step_size", step_size)
     if is_traced(sparsity):
@@ -188,14 +188,14 @@ def zeroth_order_cubic_newton(
     estimator: Differences = _MANY,
     curvature: Differences = _MANY,
 ) -> ZerothOrderCubicNewton:
-    """Newton's method with cubic regularization from values (Balasubramanian and Ghadimi 2018, Algorithm 7).
+    """Newton's method with cubic regularization from function values (Balasubramanian and Ghadimi 2018, Algorithm 7).
 
-    It leaves strict saddles, and needs a random key.
+    It leaves strict saddles, and needs a PRNG `key`.
 
     **Arguments:** `hessian_lipschitz` — M, the Lipschitz constant of the Hessian; `estimator`, `curvature` — those of
     the gradient and of the Hessian, which needs many more directions than there are coordinates.
 
-    **Raises:** `InputError` for numbers out of range.
+    **Raises:** `InputError` for values out of range.
     """
     check_positive("hessian_lipschitz", hessian_lipschitz)
     check_estimator(estimator)

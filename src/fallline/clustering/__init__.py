@@ -1,4 +1,4 @@
-"""Clustering: group points around centers, and tell classes apart."""
+"""Clustering and classification: k-means, few-shot labeling, classifiers on binary measurements."""
 
 from typing import TYPE_CHECKING, Any
 

@@ -1,4 +1,4 @@
-"""Methods of this room as estimators of scikit-learn.
+"""Methods of this subpackage as estimators of scikit-learn.
 
 All compare points by distances or angles, so the units of the columns matter. With `standardize=True` they center and
 scale each column inside; without it they warn where one column hides the others.
@@ -244,7 +244,7 @@ class TransductiveFewShot(ClassifierMixin, BaseEstimator):
     """Labels for all points from a few of them. `transductive_few_shot` says what the arguments are.
 
     −1 marks a missing label, as in `LabelSpreading`, also as text among names. After `fit`: `classes_`;
-    `transduction_`, the label of each point, and `label_distributions_`, how sure, of shape (n, classes).
+    `transduction_`, the label of each point, and `label_distributions_`, the soft assignments, of shape (n, classes).
     """
 
     scales_: ColumnScales | None
@@ -342,7 +342,7 @@ def _points(estimator: Any, X: Any) -> Any:
 
 
 def check_classes(y: Any) -> None:
-    """Refuse labels that are no classes."""
+    """Reject labels that are no classes."""
     try:
         check_classification_targets(y)
     except ValueError as error:

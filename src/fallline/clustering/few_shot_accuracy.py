@@ -29,7 +29,7 @@ class FewShotOptions(TypedDict, total=False):
 
 
 def few_shot_accuracy(X: Any, y: Any, **options: Unpack[FewShotOptions]) -> float:
-    """The share of the labeled points that get their class when their label is hidden, one of each class at a time.
+    """The fraction of the labeled points that get their class when their label is hidden, one of each class at a time.
 
     Chance alone gives 1 / classes. With few labels it is a rough number: of 25 it has a standard error up to 0.1.
 

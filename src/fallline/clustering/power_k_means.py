@@ -28,12 +28,11 @@ the run ends when five steps in a row changed no assignment and s is at most −
 Weights are computed and normalized as logarithms, because D^{s−1} overflows; a squared distance of 0
 counts as the least normal number.
 
-Use it where Lloyd's result depends on the seeds. Its `x` is where annealing ended, next to the means of
-its points: finish with `minimize(problem, solution.x, lloyd())`. In high dimension all D_ij are nearly
-equal: at s = −1 the centers fall onto the mean of all points and part late, so that `s0` must be lower
-(in the claims' simulation −1 is as good as any up to d = 50; at d = 100 it ends twice as far from the true
-clusters as −9). Pick it without labels, by the k-means objective. In two dimensions Lloyd's algorithm
-with as many passes, spent on restarts, does as well.
+Use it where Lloyd's result depends on the initial centers. Its `x` is where annealing ended, next to the means of its
+points: finish with `minimize(problem, solution.x, lloyd())`. In high dimension all D_ij are nearly equal: at s = −1 the
+centers fall onto the mean of all points and part late, so that `s0` must be lower (in the claims' simulation −1 is as
+good as any up to d = 50; at d = 100 it ends twice as far from the true clusters as −9). Pick it without labels, by the
+k-means objective. In two dimensions Lloyd's algorithm with as many passes, spent on restarts, does as well.
 """
 
 from __future__ import annotations
@@ -141,7 +140,7 @@ def log_tangent(log_y: Float[Array, "n k"], log_mean: Float[Array, " n"], s: Flo
 
 
 def power_k_means(s0: float = -1.0, *, eta: float = 1.05, anneal_every: int = 1, s_min: float = -120.0) -> PowerKMeans:
-    """Power k-means (Xu and Lange 2019) for a `KMeans` problem; the starting point is the seeds, of shape (k, d).
+    """Power k-means (Xu and Lange 2019) for a `KMeans` problem; `x0` holds the initial centers, of shape (k, d).
 
     **Arguments:**
     - `s0`: the first power, below 0: −1 in low dimension, −3 around d = 50, −9 to −18 above.
@@ -152,7 +151,7 @@ def power_k_means(s0: float = -1.0, *, eta: float = 1.05, anneal_every: int = 1,
     A step is one pass over the data, counted as one gradient: the distances of the new centers give
     their value, gradient and surrogate, and the next update. The run ends by the method's own test.
 
-    **Raises:** `InputError` for numbers out of range.
+    **Raises:** `InputError` for values out of range.
     """
     for name, power in {"s0": s0, "s_min": s_min}.items():
         _check_between(name, power, -math.inf, 0.0)

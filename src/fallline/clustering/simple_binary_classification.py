@@ -26,7 +26,7 @@ weights. What is stored are the patterns that were seen, at most one for each po
 entries. The formula of r is recalled, and its figures were reproduced.
 
 Use it where only bits can be stored or sent. It trains in one pass without any optimization. From 50 bits on the 5
-nearest neighbours in the same bits are more accurate, but they need all training points.
+nearest neighbors in the same bits are more accurate, but they need all training points.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Finds assignments s_p (rows of the simplex) and prototypes m_k that lower
 
     Σ_p Σ_k s_pk a_pk − (λ/2) Σ_pq w_pq s_pᵀs_q + Σ_pk s_pk log s_pk
 
-where a_pk grows with the distance of point p from m_k, and w links each point to its nearest neighbours. Labeled points
+where a_pk grows with the distance of point p from m_k, and w links each point to its nearest neighbors. Labeled points
 keep their class. In turn,
 
     m_k ← the mean of the points of class k, or the place of highest density near it, or the surest point
@@ -60,12 +60,12 @@ _MOVED = 1e-5  # the step of a mean shift that ends it
 class FewShot(Result, eqx.Module):
     """What `transductive_few_shot` found.
 
-    **Fields:** `labels`, the class of each point; `scores`, how sure, of shape (n, classes), rows that sum to 1;
-    `prototypes`, of shape (classes, d), as the features were compared: centered and scaled; `energy`, at the end;
+    **Fields:** `labels`, the class of each point; `scores`, the soft assignments, of shape (n, classes), rows that sum
+    to 1; `prototypes`, of shape (classes, d), as the features were compared: centered and scaled; `energy`, at the end;
     `steps`, how often the prototypes were moved; `is_settled`, whether the energy had come to rest. `x` is the labels.
 
-    The scores can be sure where the features say nothing of the classes: `few_shot_accuracy` estimates how many labels
-    are right.
+    The scores can be confident where the features say nothing of the classes: `few_shot_accuracy` estimates how many
+    labels are right.
     """
 
     labels: Int[Array, " n"]
@@ -130,7 +130,7 @@ def transductive_few_shot(
     - `corrected`: whether the unlabeled points are moved to have the mean of the labeled ones.
     - `standardize`: whether each column counts in units of its own spread; by default if their units seem to differ
       and no `center` is given.
-    - `steps`: the most steps.
+    - `steps`: the maximum number of steps.
 
     It can be used under `jit` and `vmap`, there with `classes`. A traced `X` or `center` is taken as it is.
 
@@ -201,7 +201,7 @@ def _solve(
         return jnp.where(known[:, None], given, s)
 
     def linked(s: Array) -> Array:
-        """Ws: half of the sum over the neighbours and over those who have the point as theirs, and the point itself."""
+        """Ws: half of the sum over the neighbors and over those who have the point as theirs, and the point itself."""
         return (jnp.sum(s[nearest], axis=1) + jnp.zeros_like(s).at[nearest].add(s[:, None])) / 2 + s
 
     damping = smoothness * (neighbors + jnp.max(jnp.zeros(len(x), x.dtype).at[nearest].add(1.0))) / 2

@@ -1,4 +1,4 @@
-"""Constrained problems: minimize within a set, or where equations hold."""
+"""Constrained optimization: convex sets, equality constraints and structured sparsity."""
 
 from ..core.constrained import Constrained
 from ..parts.prox import L1, Ball, Box, GroupL2, Simplex

@@ -20,16 +20,16 @@ solution itself:
 Source: I. Hong, S. Na, M. W. Mahoney and M. Kolar, *Constrained Optimization via Exact Augmented Lagrangian and
 Randomized Iterative Sketching*, ICML 2023 (arXiv 2305.18379), Algorithm 1.
 
-Guarantee: ‖[∇ₓL; c]‖ → 0 almost surely from any start, if the iterates stay in a compact set where the rows of G are
-independent; locally linear, superlinear if θ → 0.
+Guarantee: ‖[∇ₓL; c]‖ → 0 almost surely from any initial point, if the iterates stay in a compact set where the rows of
+G are independent; locally linear, superlinear if θ → 0.
 
-Departures: where the gradients of f or of an equation are shorter than 1 at the start, these are counted in smaller
+Departures: where the gradients of f or of a constraint are shorter than 1 at the start, these are counted in smaller
 units, so that they do not pass for solved. `inner="lu"` solves the system exactly. The run ends where G has nearly
 dependent rows, as the authors' does. The line search allows for the rounding errors of M.
 
-Use it for equality constraints alone, in 64 bits. It needs the dense Hessian, so a few thousand coordinates are the
+Use it for equality constraints alone, in float64. It needs the dense Hessian, so a few thousand variables are the
 limit. It may end at a saddle along the constraints, or at a maximum. For equations `fallline.minimize` begins with it
-by default, and goes on with another method where it finds no minimum.
+by default, and continues with another method where it finds no minimum.
 """
 
 from __future__ import annotations
@@ -153,7 +153,7 @@ class ExactAugmentedLagrangian(Solver):
     def advance(self, problem: Any, state: AugmentedLagrangianState, key: Array | None) -> tuple[Any, System, Array]:
         """The state after a step, the system that the step solved, and [∇ₓL; c] after it.
 
-        A batch goes on with the members that are `done`. These do not search, or all others would wait for them.
+        A batch continues with the members that are `done`. These do not search, or all others would wait for them.
         """
         flat, n = trees.flatten(state.x), trees.flat_size(state.x)
         unit, units = state.units

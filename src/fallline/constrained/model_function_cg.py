@@ -1,4 +1,4 @@
-"""Conditional gradients with convex models: minimize a function that need not be smooth within a set.
+"""Conditional gradients (Frank–Wolfe) with convex models: minimize a nonsmooth function over a convex set.
 
 Solves min f(x) over a convex set C, for f with a convex model f_x that agrees with f at x, and nearby up to second
 order. A step goes towards the minimum of the model in C, so that it stays in C without a projection:
@@ -26,9 +26,9 @@ Departures: a model whose minimum is no closed form is minimized until at most h
 or for 1000 steps. Δ is then the decrease at the point that was found, and `gap` the most that the exact minimum could
 give.
 
-Use it where projections are dear or f has kinks, such as a sum of absolute residuals. For a linear model it is the
-method of Frank and Wolfe, whose last digits come slowly; `Hybrid` adds curvature. A point with gap 0 is stationary for
-its model, which need not be a minimum.
+Use it where projections are expensive or f is nonsmooth, such as a sum of absolute residuals. For a linear model it is
+the method of Frank and Wolfe, whose last digits come slowly; `Hybrid` adds curvature. A point with gap 0 is stationary
+for its model, which need not be a minimum.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class _SmallGap(StoppingRule):
     """The gap is within the rounding error of the value, or a small share of both the value and the largest gap.
 
     Neither share is enough alone: a constant makes the value large, and a poor start the first gaps. Where the least
-    value is 0 the gap is never a small share of it, and the run goes on until rounding keeps the value from falling.
+    value is 0 the gap is never a small share of it, and the run continues until rounding keeps the value from falling.
     """
 
     needs: ClassVar[frozenset[str]] = frozenset({"value", "gap"})
@@ -171,13 +171,13 @@ def model_function_cg(
 
     **Arguments:**
     - `smoothness`: L, how far f can be from its model: then steps need no search. By default each step searches.
-    - `tolerance`: the run has converged where the gap is at most this share of its largest and of the value.
-      A value that tends to 0 is followed down to its rounding errors.
-    - `share`: ρ, the least share of the predicted decrease; `shrink`: δ, the factor between two steps that are tried;
-      `first`: γ̄, the first of them; `searches`: how many are tried.
+    - `tolerance`: the run has converged where the gap is at most this fraction of its largest and of the value. A value
+      that tends to 0 is followed down to its rounding errors.
+    - `share`: ρ, the least fraction of the predicted decrease; `shrink`: δ, the factor between two steps that are
+      tried; `first`: γ̄, the first of them; `searches`: how many are tried.
 
-    **Raises:** `InputError` for numbers out of range; with a problem, where its start is outside of the set, and where
-    a model oracle leaves the set or finds a point that is worse.
+    **Raises:** `InputError` for values out of range; with a problem, where its initial point is outside of the set, and
+    where a model oracle leaves the set or finds a point that is worse.
     """
     if smoothness is not None:
         check_positive("smoothness", smoothness)

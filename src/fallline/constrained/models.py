@@ -54,7 +54,7 @@ class Found(NamedTuple):
 
 
 class ModelFunction(Problem):
-    """An objective with the oracle `model`, at the price of a gradient. A subclass defines `value` and `model`."""
+    """An objective with the oracle `model`, at the cost of a gradient. A subclass defines `value` and `model`."""
 
     oracles: ClassVar[frozenset[str]] = Problem.oracles | {"model"}
     measures: ClassVar[tuple[str, ...]] = ("value", "gap")
@@ -72,7 +72,7 @@ class ModelFunction(Problem):
 
     @property
     def prices(self) -> Mapping[str, float]:
-        """The common prices, and that of `model`: a gradient, without what its minimum takes."""
+        """The usual cost weights, and that of `model`: a gradient, without what its minimum takes."""
         return {**COST, "model": 1.0}
 
     def check(self, x: PyTree) -> None:
@@ -132,8 +132,8 @@ class Smooth(Built):
 
     **Arguments:** `objective` — a function `f(x, *args) -> scalar`, or a `Problem`; `within` — the set; `args`.
 
-    **Raises:** `InputError` for what is no function or no set; with a start, where that is outside of the set or the
-    set has no bound.
+    **Raises:** `InputError` for what is no function or no set; with an initial point, where that is outside of the set
+    or the set has no bound.
     """
 
     objective: Any
@@ -196,7 +196,7 @@ class Additive(Built):
 
 
 class Composite(Built):
-    """A convex function of a smooth one, over a set: g(F(x)). With g = `L1(1.0)` it is a fit that forgives outliers.
+    """A convex function of a smooth one, over a set: g(F(x)). With g = `L1(1.0)` it is a robust fit.
 
     **Arguments:** `inner` — F, a function `F(x, *args)` that returns real arrays; `convex` — g, `L1` or `GroupL2`;
     `within` — the set; `args` — data.

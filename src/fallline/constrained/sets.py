@@ -1,4 +1,4 @@
-"""Sets that conditional gradients ask, with `project` and `lmo`. `Ball`, `Box` and `Simplex` are in `parts.prox`.
+"""Sets for conditional gradient methods, with `project` and `lmo`. `Ball`, `Box` and `Simplex` are in `parts.prox`.
 
 A pytree of sets, in the structure of the points or above it, is their product: `{"rates": Box(0, 4), "b": L1Ball(6)}`.
 """

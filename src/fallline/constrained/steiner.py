@@ -286,7 +286,7 @@ class GraphProjection:
 
 
 def check_components(components: Any, size: int) -> None:
-    """Refuse anything but a whole number from 1 to the number of nodes."""
+    """Reject anything but an integer from 1 to the number of nodes."""
     check_count("components", components, 1)
     if components > size:
         raise InputError("components", components, f"at most the number of nodes, {size}")

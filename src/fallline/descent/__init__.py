@@ -1,4 +1,4 @@
-"""Unconstrained problems: gradient methods, preconditioners, and ways to leave saddles."""
+"""Unconstrained optimization: gradient methods, preconditioners, and escape from saddle points."""
 
 from .adadagrad import adadagrad, adagrad, adagrad_norm, scale_by_adagrad, scale_by_adagrad_norm
 from .adaptive_saddle_escape import (

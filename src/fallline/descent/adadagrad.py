@@ -319,7 +319,7 @@ def adadagrad(
     update: Optimizer | optax.GradientTransformation | None = None,
     initial_accumulator: float = 1e-2,
 ) -> AdAdaGrad:
-    """AdAdaGradNorm (Lau, Liu and Kolar 2024), or any optimizer with adaptive batches; needs a random key.
+    """AdAdaGradNorm (Lau, Liu and Kolar 2024), or any optimizer with adaptive batches; needs a PRNG `key`.
 
     The problem is a `FiniteSum` with `batch_size=m`, the number of examples in a micro-batch.
 
@@ -338,8 +338,8 @@ def adadagrad(
     The state has `batch_size`, `samples` and `candidate`, which can be recorded. The default interval between records
     is n/m steps. With growing batches a run may take fewer steps than that, so set `every`.
 
-    **Raises:** `InputError` for numbers out of range, a batch of more examples than there are, an update that needs
-    more than a gradient, or two learning rates.
+    **Raises:** `InputError` for values out of range, a batch of more examples than there are, an update that needs more
+    than a gradient, or two learning rates.
     """
     check_flag("replace", replace)
     rule = checked_test(test)

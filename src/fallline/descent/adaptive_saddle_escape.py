@@ -158,7 +158,7 @@ def scale_by_full_matrix_rms(
 
     Ĝ is held in at least float32. `eps` is inside the root: `optax.scale_by_rms` with `bias_correction` is `"diag"`.
 
-    **Raises:** `InputError` for numbers out of range; in `init`, for parameters that are not real, and where the
+    **Raises:** `InputError` for values out of range; in `init`, for parameters that are not real, and where the
     matrices would take more than 2 GiB.
     """
     check_fraction("beta", beta)
@@ -233,7 +233,7 @@ def balanced_beta(step_size: Any) -> Any:
 
 
 def balanced_burn_in(beta: Any) -> Any:
-    """W = ⌈ln 100 / (1 − β)⌉, after which the start has a weight of 1% in Ĝ; at most 10,000."""
+    """W = ⌈ln 100 / (1 − β)⌉, after which the initial point has a weight of 1% in Ĝ; at most 10,000."""
     if is_traced(beta):
         return jnp.minimum(jnp.ceil(math.log(100) / (1 - beta)), _MOST_BURN_IN)
     return min(math.ceil(math.log(100) / (1 - beta)), _MOST_BURN_IN)
@@ -247,7 +247,7 @@ def big_small_steps(
     **Arguments:** `eta`, `r`: above 0, or schedules; there is a warning if r is not larger than η; `t_thresh`: at least
     1.
 
-    **Raises:** `InputError` for numbers out of range.
+    **Raises:** `InputError` for values out of range.
     """
     _check_steps({"eta": eta, "r": r}, t_thresh)
     return _alternating(eta, r, t_thresh)
@@ -279,7 +279,7 @@ def adaptive_saddle_escape(
     - `t_thresh`: steps from one big step to the next, of order ln(…)/(η |λ_min|) at a saddle.
     - `beta`: by default 1 − η^(2/3); `burn_in`: by default ⌈ln 100 / (1 − β)⌉, at most 10,000.
 
-    **Raises:** `InputError` for numbers out of range, and for a schedule without `beta`. Warns if r is not above η.
+    **Raises:** `InputError` for values out of range, and for a schedule without `beta`. Warns if r is not above η.
     """
     _check_steps({"learning_rate": learning_rate, "big_learning_rate": big_learning_rate}, t_thresh)
     if beta is None:
@@ -377,7 +377,7 @@ def _check_real(name: str, tree: PyTree) -> None:
 
 
 def _check_memory(vectors: PyTree, blocks: str, name: str = "params", instead: str = "") -> None:
-    """Refuse matrices above the cap before anything is allocated, with what they would take."""
+    """Reject matrices above the cap before anything is allocated, with what they would take."""
     sizes = [(v.size, v.dtype.itemsize) for v in jax.tree.leaves(vectors)]
     held = sum(n * n * width for n, width in sizes)
     if held > _MOST_STATE:

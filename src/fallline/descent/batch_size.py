@@ -91,7 +91,7 @@ def moments(stacked: PyTree, weights: Float[Array, " rows"] | None = None, *, by
 
 
 def merge(a: Moments, b: Moments) -> Moments:
-    """The moments of two groups of examples together, by the law of total variance."""
+    """The moments of two groups of examples together, by the distribution of total variance."""
     count = a.count + b.count
     share = b.count / jnp.maximum(count, 1)
     change = jax.tree.map(jnp.subtract, b.mean, a.mean)
@@ -233,7 +233,7 @@ def grown(candidate: Float[Array, ""], batch_size: Any, maximum: Any) -> Int[Arr
 
 
 def check_sizes(batch_size: Any, maximum: Any, test_interval: Any) -> None:
-    """Refuse batch sizes whose variance is undefined, a maximum below the first one, or no interval."""
+    """Reject batch sizes whose variance is undefined, a maximum below the first one, or no interval."""
     check_count("batch_size", batch_size, 2)
     check_count("test_interval", test_interval, 1)
     if maximum is not None:
@@ -305,7 +305,7 @@ def adapt_batch_size(
 
     **Arguments:** as for `adadagrad`.
 
-    **Raises:** `InputError` for numbers out of range; in `update`, where the per-example gradients are missing, have no
+    **Raises:** `InputError` for values out of range; in `update`, where the per-example gradients are missing, have no
     leading axis or are less than two.
     """
     rule = checked_test(test)

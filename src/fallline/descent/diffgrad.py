@@ -21,10 +21,10 @@ assumptions. The proof inherits the gap of Adam's (Reddi, Kale and Kumar 2018).
 Departures: none. The first official code kept g_prev by reference, so that ξ was 1/2 from the
 second step on; this is the algorithm of the paper.
 
-ξ lies in [1/2, 1): where gradients are small, as those of a mean loss are, ξ ≈ 1/2 and this is Adam
-at half the learning rate (the claims measure it). Unlike Adam it is not invariant to the scale of
-the loss, so not to summing in place of averaging, nor to clipping the gradient first. It holds one
-array more than Adam. Use it where consecutive gradients differ by the order of one.
+ξ lies in [1/2, 1): where gradients are small, as those of a mean loss are, ξ ≈ 1/2 and this is Adam at half the
+learning rate (the claims measure it). Unlike Adam it is not invariant to the scale of the loss, so not to summing in
+place of averaging, nor to clipping the gradient first. It stores one array more than Adam. Use it where consecutive
+gradients differ by the order of one.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ def scale_by_diffgrad(
     - `b1`, `b2`: decay of the moments, in [0, 1); `eps`: added to the root, at least 0.
     - `friction`: `(previous gradient, gradient) -> coefficient`, elementwise; by default the paper's.
 
-    **Raises:** `InputError` for numbers out of range; in `init`, for parameters that are not real.
+    **Raises:** `InputError` for values out of range; in `init`, for parameters that are not real.
     """
     check_fraction("b1", b1)
     check_fraction("b2", b2)
@@ -131,7 +131,7 @@ def diffgrad(
     adds that multiple of the parameters to the gradient, as the official code does. For decoupled
     decay chain `optax.add_decayed_weights` after `scale_by_diffgrad`.
 
-    **Raises:** `InputError` for numbers out of range.
+    **Raises:** `InputError` for values out of range.
     """
     check_rate("learning_rate", learning_rate)
     check_nonnegative("weight_decay", weight_decay)

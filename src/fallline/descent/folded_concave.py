@@ -104,7 +104,7 @@ class SCAD(_Folded):
 
     **Arguments:** `lam` — λ above 0; `gamma` — γ above 2; `weight` — w above 0.
 
-    **Raises:** `InputError` for numbers out of range; with a point, where it is complex.
+    **Raises:** `InputError` for values out of range; with a point, where it is complex.
     """
 
     least_gamma: ClassVar[float] = 2.0
@@ -137,7 +137,7 @@ class MCP(_Folded):
 
     **Arguments:** `lam` — λ above 0; `gamma` — γ above 1; `weight` — w above 0.
 
-    **Raises:** `InputError` for numbers out of range; with a point, where it is complex.
+    **Raises:** `InputError` for values out of range; with a point, where it is complex.
     """
 
     least_gamma: ClassVar[float] = 1.0

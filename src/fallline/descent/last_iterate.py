@@ -33,7 +33,7 @@ O(LD₁ / T or exp(−T/2κ) + (M² + σ²) log T / (μT)); heavy tails Õ(T^{�
 
 Departures: the rates and the convex step sizes are the paper's; those of the strongly convex case and of heavy tails
 are recalled, not checked against its text, so families rather than exact constants. A count beyond T keeps the last
-positive step. ψ of the p-norm is scaled to be 1-strongly convex, as the theorems ask.
+positive step. ψ of the p-norm is scaled to be 1-strongly convex, as the theorems require.
 
 With `smoothness` 0 (f is only Lipschitz, or L is unknown) nothing limits the steps, and a large η may diverge on a
 smooth f. Tune η for each schedule; "linear" needs about three times that of the others. Use it for convex objectives if

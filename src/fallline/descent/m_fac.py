@@ -90,8 +90,8 @@ def scale_by_m_fac(
     - `momentum`: μ of the average of the updates, in [0, 1).
     - `sparse`: parameters that are zero in `init` stay zero, and are left out of F.
 
-    **Raises:** `InputError` for numbers out of range; in `init`, for parameters that are not real, fewer than `m`, or
-    so many that the window does not fit in memory; in `update`, for a gradient of another size.
+    **Raises:** `InputError` for values out of range; in `init`, for parameters that are not real, fewer than `m`, or so
+    many that the window does not fit in memory; in `update`, for a gradient of another size.
     """
     if m is not None:
         check_count("m", m, 1)

@@ -155,7 +155,7 @@ def _block_inverse(g: Float[Array, "m size"], lam: Array) -> Float[Array, "size 
 
 
 class Pruned(NamedTuple):
-    """The parameters, a mask like them (True for weights that are left), and the share of removed weights."""
+    """The parameters, a mask like them (True for weights that are left), and the fraction of removed weights."""
 
     params: PyTree
     mask: PyTree
@@ -180,7 +180,7 @@ def m_fac_prune(
     - `gradients`: a traceable function `(params, j) -> gradients`: like the parameters with a leading axis of m, for
       single examples or minibatches. It is called once for each pruning step j = 0, 1, …. For a module it
       returns the m losses instead, as scalar tensors: best from a generator, so that one graph exists at a time.
-    - `sparsity`: the share of the prunable weights to remove, in [0, 1); `recomputations`: n, at least 1.
+    - `sparsity`: the fraction of the prunable weights to remove, in [0, 1); `recomputations`: n, at least 1.
     - `lam`, `block`: as for `inverse_fisher`; blocks consist of the weights that are left.
     - `mask`: booleans like `params`, True for weights that are left so far; by default all.
     - `prunable`: a boolean for each leaf; by default True for those with two axes or more: biases are not pruned.
@@ -188,8 +188,8 @@ def m_fac_prune(
     For a module `mask` and `prunable` are dictionaries by name. Otherwise it is compiled as a whole, once for each
     call; inside `jit` and `vmap` too.
 
-    **Raises:** `InputError` for numbers out of range, for a `sparsity` below that of `mask`, for pytrees and
-    gradients that do not fit, and where the gradients and their factors are larger than memory.
+    **Raises:** `InputError` for values out of range, for a `sparsity` below that of `mask`, for pytrees and gradients
+    that do not fit, and where the gradients and their factors are larger than memory.
     """
     check_fraction("sparsity", sparsity)
     check_count("recomputations", recomputations, 1)

@@ -134,13 +134,13 @@ def perturbed_gradient_descent(
     decrease_threshold: float = 1e-6,
     patience: int = 200,
 ) -> PerturbedGradientDescent:
-    """Perturbed gradient descent (Jin et al. 2017, Algorithm 2); needs a random key.
+    """Perturbed gradient descent (Jin et al. 2017, Algorithm 2); needs a PRNG `key`.
 
     **Arguments:**
     - `step_size`: η, at most 1/ℓ for an ℓ-smooth objective.
     - `radius`: r, of the ball of perturbations.
     - `gradient_threshold`: g_thres, the gradient norm below which the point is perturbed.
-    - `decrease_threshold`: f_thres, the smallest decrease after a perturbation with which the run goes on.
+    - `decrease_threshold`: f_thres, the smallest decrease after a perturbation with which the run continues.
     - `patience`: t_thres, the number of steps after which the decrease is tested, and between two perturbations.
 
     The defaults are for objectives and points of order one; `theory_parameters` gives the paper's.
@@ -168,9 +168,9 @@ def theory_parameters(
 ) -> dict[str, Any]:
     """The paper's parameters, as keyword arguments of `perturbed_gradient_descent`.
 
-    **Arguments:** `smoothness` ℓ and `hessian_lipschitz` ρ of the objective; `epsilon` ε, the gradient
-    norm asked for, at most ℓ²/ρ; `dimension` d; `gap` Δ_f ≥ f(x0) − min f; `failure_probability` δ;
-    `c` ≤ c_max, the paper's absolute constant, whose value it does not give.
+    **Arguments:** `smoothness` ℓ and `hessian_lipschitz` ρ of the objective; `epsilon` ε, the target gradient norm, at
+    most ℓ²/ρ; `dimension` d; `gap` Δ_f ≥ f(x0) − min f; `failure_probability` δ; `c` ≤ c_max, the paper's absolute
+    constant, whose value it does not give.
 
     **Raises:** `InputError` for numbers that are not positive, and for those beyond these limits.
 

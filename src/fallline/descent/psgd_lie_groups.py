@@ -26,7 +26,8 @@ Guarantee: Q stays in its group for μ < 1, and the fit does not depend on the c
 (Q B^{−T}, B⁻¹v, Bᵀh) is fitted to Q' B^{−T} where (Q, v, h) is fitted to Q'. None on the minimization.
 
 Departures: none in the fits. The low-rank group is from a later paper. The defaults N = "second" and μ = 0.1 are from
-the author's later code; the first code has "max" and 0.01. μ = 1 is refused, because it can make a diagonal entry zero.
+the author's later code; the first code has "max" and 0.01. μ = 1 is rejected, because it can make a diagonal entry
+zero.
 
 With "newton" the steps are like Newton's: use learning rates of 0.02 to 0.1 (up to 1 without noise). With "fisher" they
 are like Adam's: 0.002 to 0.01, since P is F^{−1/2}, not F⁻¹. The default group is `Kronecker` for matrices and
@@ -101,7 +102,7 @@ def scale_by_psgd(
     - `whole`: apply one group to all leaves as one vector.
     - `seed`: an integer or a key, for the random vectors of "fisher" and for `probability`.
 
-    **Raises:** `InputError` for numbers out of range; in `init`, for parameters that are not real, and where a group
+    **Raises:** `InputError` for values out of range; in `init`, for parameters that are not real, and where a group
     does not act on a leaf or is larger than memory; in `update`, for a pair that is missing.
     """
     check_choice("curvature", curvature, ("newton", "fisher"))

@@ -115,7 +115,7 @@ class MultiBlock(Problem):
 
     @property
     def prices(self) -> Mapping[str, float]:
-        """The common prices, and 0 for `block`, the prox of one block, which needs no gradient."""
+        """The usual cost weights, and 0 for `block`, the prox of one block, which needs no gradient."""
         return {**COST, "block": 0.0}
 
     @property

@@ -94,7 +94,7 @@ def theory_inner_steps(m: int, mu: float, smoothness: float) -> int:
 
     In practice 4 ⌈m + √(m (2 + L/μ))⌉, a tenth or less of it, is enough.
 
-    **Raises:** `InputError` for numbers out of range.
+    **Raises:** `InputError` for values out of range.
     """
     check_count("m", m, 1)
     check_positive("mu", mu)
@@ -106,7 +106,7 @@ def theory_inner_steps(m: int, mu: float, smoothness: float) -> int:
 
 
 def check_moduli(mu: Any, smoothness: Any) -> None:
-    """Refuse μ ≤ 0, and L < μ, since an L-smooth function is L-weakly convex. None means that it will be measured."""
+    """Reject μ ≤ 0, and L < μ, since an L-smooth function is L-weakly convex. None means that it will be measured."""
     for name, number in (("mu", mu), ("smoothness", smoothness)):
         if number is not None:
             check_positive(name, number)

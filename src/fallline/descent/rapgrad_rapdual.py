@@ -141,7 +141,7 @@ def rapgrad_rapdual(
     warm_start: bool = False,
     merged: bool = False,
 ) -> ProximalPoint:
-    """RapGrad for a `FiniteSum`, RapDual for a `MultiBlock` (Lan and Yang 2019); needs a random key.
+    """RapGrad for a `FiniteSum`, RapDual for a `MultiBlock` (Lan and Yang 2019); needs a PRNG `key`.
 
     **Arguments:**
     - `problem`: the problem to solve, or another one of its kind, which selects the method; None means a `FiniteSum`.
@@ -149,14 +149,14 @@ def rapgrad_rapdual(
     - `smoothness`: L ≥ μ, the Lipschitz constant of the gradient of each component, or of f_m. If μ or L is None, it is
       measured at the start, and `state.moduli` has the result.
     - `inner_steps`: s, at least the number of components or blocks; the module's docstring has the default.
-    - `prox`: for RapGrad, the set X as a `Prox`, or a convex function to add; the start must be in its domain.
+    - `prox`: for RapGrad, the set X as a `Prox`, or a convex function to add; the initial point must be in its domain.
     - `warm_start`: RapGrad computes no gradients at new centers, and so does not know the value there.
     - `merged`: RapDual updates all blocks in each inner step; this variant is deterministic.
 
     One step of the solver is an outer step. The run ends when the gradient norm is at most 1e-6. With a `prox` it is
     the norm of the gradient mapping; for a `MultiBlock` it includes the error of the constraint.
 
-    **Raises:** `InputError` for numbers out of range, another kind of problem, and an option of the other method.
+    **Raises:** `InputError` for values out of range, another kind of problem, and an option of the other method.
     """
     check_moduli(mu, smoothness)
     check_flag("warm_start", warm_start)

@@ -38,7 +38,7 @@ the mean of η J·f + (f − z_t)² with J the gradient of the mean loss, which 
 Counted calls: a `target_gradient` is one evaluation of ∇ℓ: one for each step, and without minibatches one more at the
 start. The other calls are passes through f, m for a step with m inner ones: a `gradient` is a pass forward and back, a
 `value` only forward (a trial of a line search); with minibatches both count as `minibatch`. Evaluations of ℓ by the
-loop for its records are not counted as `target_gradient`.
+loop for the history are not counted as `target_gradient`.
 
 Use it where ∇ℓ costs more than m passes through f, or where f is ill-conditioned, which affects only the inner steps.
 With m = 1 and a fixed inner step it is SGD, for any η.
@@ -314,7 +314,7 @@ def armijo(step_size: float = 10.0, *, c: float = 0.5, decrease: float = 0.9, ex
 
     **Arguments:** `step_size` above 0; `c` and `decrease` between 0 and 1; `expand` above 1.
 
-    **Raises:** `InputError` for numbers out of range.
+    **Raises:** `InputError` for values out of range.
     """
     check_positive("step_size", step_size)
     for name, number in (("c", c), ("decrease", decrease)):
@@ -349,7 +349,7 @@ def target_surrogate(
     - `mirror`: how the change of the targets is measured: `"euclidean"`, or the divergence of `"probabilities"` or
       `"logits"`, with the classes on the last axis.
 
-    **Raises:** `InputError` for numbers out of range, and for an inner solver of another kind.
+    **Raises:** `InputError` for values out of range, and for an inner solver of another kind.
     """
     check_positive("step_size", step_size)
     check_choice("mirror", mirror, MIRRORS)

@@ -1,4 +1,4 @@
-"""Inference: intervals that hold, approximate posteriors, generators that are checked, and bounds for new data."""
+"""Inference: prediction intervals, variational inference, meta-learning, GANs, generalization bounds."""
 
 from typing import TYPE_CHECKING, Any
 

@@ -1,15 +1,16 @@
-"""Adversarial learning: a critic learns the log ratio of two laws, and a generator makes a divergence of them small.
+"""Adversarial learning: a critic estimates a log density ratio, and a generator minimizes a divergence.
 
-Data q(x) and an encoder have the joint law q(x) q(z|x); standard normal codes p(z) and a decoder have p(z) p(x|z). A
-critic that makes E_q log σ(f) + E_p log(1 − σ(f)) large is f = log q/p. In turns with it, the two networks descend on
+Data q(x) and an encoder have the joint distribution q(x) q(z|x); standard normal latent variables p(z) and a decoder
+have p(z) p(x|z). A critic that makes E_q log σ(f) + E_p log(1 − σ(f)) large is f = log q/p. In turns with it, the two
+networks descend on
 
     ALI             E_q softplus(f) + E_p softplus(−f)
     ALICE           ALI + λ_x E ‖x − x̂‖² + λ_z E ‖z − ẑ‖²
     symmetric VAE   E_q f − E_p f − λ (E_q log p(x|z) + E_p log q(z|x))
 
-where x̂ is x encoded and decoded, and ẑ is z decoded and encoded. Equal joint laws do not make a code say anything
-about its x. ALICE's terms bound the conditional entropies, and so they do. In place of a squared error, a further
-critic may tell (x, x) from (x, x̂). Known pairs (x, z) add the same terms for decoding z and for encoding x.
+where x̂ is x encoded and decoded, and ẑ is z decoded and encoded. Equal joint distributions do not make a latent vector
+say anything about its x. ALICE's terms bound the conditional entropies, and so they do. In place of a squared error, a
+further critic may tell (x, x) from (x, x̂). Known pairs (x, z) add the same terms for decoding z and for encoding x.
 
 | paper      | here                                                     |
 |------------|----------------------------------------------------------|
@@ -22,16 +23,16 @@ Learning for Joint Distribution Matching*, NIPS 2017 (arXiv 1709.01215), section
 Variational Autoencoder and Connections to Adversarial Learning*, AISTATS 2018 (arXiv 1709.01846). The loss of the
 symmetric VAE is reconstructed from that paper's abstract, and was not checked against its text.
 
-Guarantee: with the best critic the symmetric KL is 0 exactly if the joint laws agree, and −E_q log p(x|z) is at least
-the entropy of x given z. For the training there is none.
+Guarantee: with the best critic the symmetric KL is 0 exactly if the joint distributions agree, and −E_q log p(x|z) is
+at least the entropy of x given z. For the training there is none.
 
 Departures: the data are centered and divided by their spread, so that the weights do not depend on units; a column
 with a far smaller range than the others is stretched. The learning rate falls to 0 in the second half. Layers have 64
 units, not 256. The standard deviations of the symmetric VAE do not depend on the input.
 
-Use `log_ratio` for importance weights and divergences of overlapping samples, and `alice` for a generator with codes.
-Whether ALI or a GAN loses modes depends on the seed: compare medians. The losses "kl", "js" and "pearson" have almost
-no gradient where the critic is sure that a sample is generated; `noise` helps there.
+Use `log_ratio` for importance weights and divergences of overlapping samples, and `alice` for a generator with latent
+variables. Whether ALI or a GAN loses modes depends on the seed: compare medians. The losses "kl", "js" and "pearson"
+have almost no gradient where the critic is sure that a sample is generated; `noise` helps there.
 """
 
 from __future__ import annotations
@@ -85,22 +86,23 @@ def alice(
     key: Array | int = 0,
     **training: Unpack[TrainingOptions],
 ) -> AdversarialModel:
-    """Learn a generator of samples like `x`, and an encoder whose codes give them back (Li et al. 2017).
+    """Learn a generator of samples like `x`, and an encoder whose latent variables give them back (Li et al. 2017).
 
     **Arguments:**
-    - `x`: samples, of shape (n, ...), of d numbers each. `latent`: the size of a code.
+    - `x`: samples, of shape (n, ...), of d numbers each. `latent`: the size of a latent vector.
     - `cycle`: "explicit" for squared errors of the reconstructions, "implicit" for critics of them, None for ALI.
-    - `pairs`: some samples and the codes that they should have, of shapes (m, ...) and (m, latent). Codes are standard
-      normal, so choose them in that range. `pairing`: "explicit" or "implicit", as for `cycle`.
-    - `weight_x`, `weight_z`: of the terms that compare samples and of those that compare codes, in cycles and pairs.
+    - `pairs`: some samples and the latent variables that they should have, of shapes (m, ...) and (m, latent). Latent
+      variables are standard normal, so choose them in that range. `pairing`: "explicit" or "implicit", as for `cycle`.
+    - `weight_x`, `weight_z`: of the terms that compare samples and of those that compare latent variables, in cycles
+      and pairs.
     - `loss`: a name of `adversarial_loss`.
     - `decoder`, `encoder`: your own modules, in place of `hidden` layers of `width` ReLUs. Each takes one vector: its
       input, followed by `latent` normal numbers. They see flat samples with mean 0 and spread 1.
-    - `key`: for all that is random.
+    - `key`: the PRNG key or seed for all random choices.
     - `training`: `steps` (2,000), each with `critic_steps` (1) and then `generator_steps` (5) steps of Adam;
-      `batch_size` (128); `learning_rate` (0.001); `critic`, as for `log_ratio`, of a sample followed by its code;
-      `noise` (0), the standard deviation of noise on all that critics see, which keeps the ratio of disjoint laws
-      finite; and `callback`, `checkpoint` and `progress` of `minimize`.
+      `batch_size` (128); `learning_rate` (0.001); `critic`, as for `log_ratio`, of a sample followed by its latent
+      vector; `noise` (0), the standard deviation of noise on all that critics see, which keeps the ratio of disjoint
+      distributions finite; and `callback`, `checkpoint` and `progress` of `minimize`.
 
     **Raises:** `InputError` for samples and numbers that cannot be used; `RunError` if the training diverges.
     """
@@ -133,7 +135,7 @@ def symmetric_vae(
     key: Array | int = 0,
     **training: Unpack[TrainingOptions],
 ) -> AdversarialModel:
-    """Learn a normal decoder and encoder by the symmetric KL divergence of their joint laws (Chen et al. 2018).
+    """Learn a Gaussian decoder and encoder by the symmetric KL of their joint distributions (Chen et al. 2018).
 
     **Arguments:** `likelihood` is λ: more gives closer reconstructions, and standard deviations that are too small.
     Take 0 to estimate them: in a linear model even 0.1 drives the smallest one to 0.
@@ -166,7 +168,7 @@ def gan(
 ) -> AdversarialModel:
     """Learn a generator without an encoder: a GAN (Goodfellow et al. 2014), or with another `loss` an f-GAN.
 
-    **Arguments:** those of `alice`, but `decoder` takes a code alone, `critic` takes a sample alone, and
+    **Arguments:** those of `alice`, but `decoder` takes a latent vector alone, `critic` takes a sample alone, and
     `generator_steps` is 1.
 
     **Raises:** as `alice` does.

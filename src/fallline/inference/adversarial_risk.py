@@ -137,7 +137,7 @@ def interval(
 
     **Arguments:** `radius` — ε, at least 0; `p` — 1, 2 or infinity.
 
-    **Raises:** `InputError` for numbers out of range, and for x of another length.
+    **Raises:** `InputError` for values out of range, and for x of another length.
     """
     check_nonnegative("radius", radius)
     _check_norm(p)
@@ -217,7 +217,7 @@ def transformed_loss(
 
     **Arguments:** `radius`, `p` — as for `interval`; `loss` — a nonincreasing function of the margin.
 
-    **Raises:** `InputError` for numbers out of range.
+    **Raises:** `InputError` for values out of range.
     """
     check_callable("loss", loss)
     check_nonnegative("radius", radius)
@@ -238,8 +238,8 @@ class AdversarialRisk:
     """Errors of a classifier, and a bound, if inputs may be changed within the radius.
 
     **Fields:**
-    - `clean_error`: the share of examples with a margin of at most 0; `certified_error`: the share with y Tf ≤ 0, an
-      upper bound on the error under any attack on these examples.
+    - `clean_error`: the fraction of examples with a margin of at most 0; `certified_error`: the fraction with y Tf ≤ 0,
+      an upper bound on the error under any attack on these examples.
     - `certified_loss`: the mean ramp loss min(1, max(0, 1 − m/margin)) of m = y Tf (held out: the certified error).
     - `complexity`, `deviation`: the other two terms of the bound.
     - `bound`: an upper bound on the adversarial risk for new examples, with probability 1 − δ; `vacuous`: whether it is
@@ -284,7 +284,7 @@ def adversarial_risk(
 
     `margin` belongs to the ramp loss, whose Lipschitz constant is 1/margin; `failure_probability` is δ.
 
-    **Raises:** `InputError` as `tree_transform`, and for numbers out of range or a network outside of the class.
+    **Raises:** `InputError` as `tree_transform`, and for values out of range or a network outside of the class.
     """
     check_flag("held_out", held_out)
     if sum((held_out, norm_bound is not None, rademacher is not None)) != 1:

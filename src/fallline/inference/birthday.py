@@ -123,7 +123,7 @@ def _distances(rows: np.ndarray) -> np.ndarray:
 
 
 def _calibrate(real: np.ndarray, quantile: float) -> tuple[float, float]:
-    """The threshold, and an upper bound on the share of pairs of different real samples that are closer."""
+    """The threshold, and an upper bound on the fraction of pairs of different real samples that are closer."""
     real = np.unique(real, axis=0)
     if len(real) < 10:
         raise InputError("real", f"{len(real)} different samples", "at least 10, to tell how close real ones come")

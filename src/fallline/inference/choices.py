@@ -51,9 +51,9 @@ def strategy(name: str, *, baseline: Any = None, average: int = 1) -> Strategy:
 
     **Arguments:**
     - `name`: `"reparam"` differentiates the draw itself, and `"implicit"` is the same for gamma, beta and Dirichlet
-      laws. `"reinforce"` uses the score, for any law with a fixed support. `"enum"` sums over a finite support, and
-      `"enum_sequential"` does so one value after the other, in less memory. `"mvd"` is the measure-valued derivative of
-      a Bernoulli or normal law.
+      distributions. `"reinforce"` uses the score, for any distribution with a fixed support. `"enum"` sums over a
+      finite support, and `"enum_sequential"` does so one value after the other, in less memory. `"mvd"` is the
+      measure-valued derivative of a Bernoulli or normal distribution.
     - `baseline`: for `"reinforce"`, a guess of the objective. It is a number, or a function that makes a scalar of the
       dictionary of the program's earlier values. A good guess lowers the variance, and none changes the mean.
     - `average`: how often this choice and all after it are drawn for one draw of the choices before it.
@@ -294,7 +294,7 @@ class Run:
 
 
 def _bare(law: Any) -> Any:
-    """The law of the single entries, without what `expand`, `to_event` and `mask` put around it."""
+    """The distribution of the single entries, without what `expand`, `to_event` and `mask` put around it."""
     laws = load_numpyro().distributions
     while isinstance(law, (laws.ExpandedDistribution, laws.Independent, laws.MaskedDistribution)):
         law = law.base_dist

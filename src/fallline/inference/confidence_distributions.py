@@ -1,4 +1,4 @@
-"""Prediction with confidence: intervals for future observations that hold as often as they say, from short records too.
+"""Prediction with confidence: prediction intervals with nominal coverage, also from few observations.
 
 The usual prediction takes the estimate θ̂ for the truth, and is too narrow. A confidence distribution H says what else θ
 may be: its quantiles are confidence limits. The prediction averages over it,
@@ -20,14 +20,14 @@ may be: its quantiles are confidence limits. The prediction averages over it,
 Source: J. Shen, R. Y. Liu and M. Xie, *Prediction with Confidence: A General Framework for Predictive Inference*,
 Journal of Statistical Planning and Inference 195 (2018).
 
-Guarantee: Q(Y*) is uniform over the joint law of record and future: exactly for normal, exponential and uniform
-observations and for regressions, otherwise as the record grows. Intervals for counts hold more often than they say,
-since their ends are whole. Nothing is promised for one given record, or if the family is wrong.
+Guarantee: Q(Y*) is uniform over the joint distribution of past and future observations: exactly for normal, exponential
+and uniform observations and for regressions, otherwise as the sample grows. Intervals for counts exceed their nominal
+coverage, since their ends are integers. Nothing is promised for one given sample, or if the family is wrong.
 
 Departures: the table was derived from the framework and checked by simulation; the paper's own examples were not at
 hand. `forecast` leaves out draws that explode, and says how many.
 
-Use it where a model is plausible and the record is short. With hundreds of rows and no trust in any model, conformal
+Use it where a model is plausible and the sample is short. With hundreds of rows and no trust in any model, conformal
 intervals are the safer choice. All of it runs on the host in float64, and nothing is compiled.
 """
 
@@ -64,20 +64,20 @@ def confidence_distributions(
     draws: int = 10_000,
     key: Any = 0,
 ) -> Predictive:
-    """The distribution of the next observation after a record of independent ones.
+    """The distribution of the next observation after a sample of independent ones.
 
     **Arguments:**
-    - `y`: the record, of shape (n,), or many records, of shape (…, n).
+    - `y`: the sample, of shape (n,), or many samples, of shape (…, n).
     - `family`: `"normal"`, `"exponential"` (waiting times), `"uniform"` (from 0), `"poisson"` or `"binomial"`.
     - `futures`: how many next observations, along a new last axis, for their `total` or for joint draws.
     - `sigma`: the standard deviation of normal observations, if it is known.
     - `trials`: behind each binomial count; 1 by default.
     - `draws`, `key`: of the parameter, for `total` and `rvs`. All else is in closed form.
 
-    **Returns:** a `Predictive` of shape (…) or (…, futures). A warning says so if a single record is plainly not of
-    its family, or not independent.
+    **Returns:** a `Predictive` of shape (…) or (…, futures). A warning says so if a single sample is plainly not of its
+    family, or not independent.
 
-    **Raises:** `InputError` for observations that the family cannot have, or a record that leaves its spread unknown.
+    **Raises:** `InputError` for observations that the family cannot have, or a sample that leaves its spread unknown.
     """
     if hasattr(y, "columns"):  # each of its rows would be taken for a record
         raise InputError("y", f"a table of shape {y.shape}", "one of its columns")
@@ -153,7 +153,7 @@ _FAMILIES: dict[str, Callable[..., _Laws]] = {
 
 @functools.cache
 def _after_uniform() -> Any:
-    """The law of the next uniform observation over the largest of n. Made at its first use: `stats` loads slowly."""
+    """The distribution of the next uniform observation over the largest of n. Made lazily: `stats` loads slowly."""
 
     def cdf(self: Any, x: Any, n: Any) -> Any:
         return (n * np.minimum(x, 1) + 1 - np.maximum(x, 1) ** -n) / (n + 1)
@@ -180,7 +180,7 @@ def _fit_of_family(y: Any, fitted: Any, random: np.random.Generator) -> float:
 
 
 def _fit_of_spread(y: Any, fitted: Any) -> float:
-    """The p-value of Fisher's test for more variance than the family allows, where χ² is about its law."""
+    """The p-value of Fisher's test for more variance than the family allows, where χ² is about its distribution."""
     n, variance = len(y), fitted.var().item()
     applies = n * variance >= 10 if hasattr(fitted, "pmf") else fitted.dist.name == "norm"
     return scipy.special.chdtrc(n - 1, n * y.var() / variance) if applies and n > 1 else 1.0

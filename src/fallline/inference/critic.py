@@ -191,9 +191,9 @@ def scores(function: Any, *rows: Any) -> Any:
 class CriticDistance(Result):
     """By how much a critic's mean differs between two samples.
 
-    **Fields:** `value`, on rows that the critic has not seen, and its standard `error`: for equal laws it is 0 on
-    average, and so may be negative. `training`: the same on the rows that it was trained on, which overstates.
-    `x` is the value too; `status` is that of the training, and `success` is false if there are `warnings`.
+    **Fields:** `value`, on rows that the critic has not seen, and its standard `error`: for equal distributions it is 0
+    on average, and so may be negative. `training`: the same on the rows that it was trained on, which overstates. `x`
+    is the value too; `status` is that of the training, and `success` is false if there are `warnings`.
     """
 
     value: float
@@ -217,7 +217,7 @@ class CriticDistance(Result):
 
     @property
     def quality(self) -> Quality:
-        """The distance beside what equal laws seldom exceed."""
+        """The distance beside what equal distributions seldom exceed."""
         return Quality("distance", self.value, 2 * self.error, "by chance up to", higher_is_better=True)
 
     def __format__(self, spec: str) -> str:
@@ -293,7 +293,7 @@ def two_samples(least: int, wide: bool = False, **samples: Any) -> tuple[np.ndar
 
 
 def check_size(name: str, value: Any, least: int = 1, most: int = 100_000) -> int:
-    """A whole number from `least` to `most`, or an `InputError`."""
+    """An integer from `least` to `most`, or an `InputError`."""
     check_count(name, value, least)
     if value > most:
         raise InputError(name, value, f"at most {most:,}")

@@ -1,4 +1,4 @@
-"""The log ratio f = log q/p of two laws, learned from their samples, and divergences as functions of it.
+"""The log ratio f = log q/p of two distributions, learned from their samples, and divergences as functions of it.
 
 For a convex φ and every f, the divergence E_p φ(q/p) is at least E_q T − E_p φ*(T) with T = φ′(exp f), and equal to it
 at the true ratio (S. Nowozin, B. Cseke and R. Tomioka, *f-GAN*, NIPS 2016). So T is f-GAN's output activation, and one
@@ -39,7 +39,7 @@ _BATCH, _GUARD = 256, 4000  # rows of each sample in a step, and at most in a lo
 
 
 def _ratio(f: Array) -> Array:
-    """exp f, but at most three million, so that its square and the square of that are finite in 32 bits."""
+    """exp f, but at most three million, so that its square and the square of that are finite in float32."""
     return jnp.exp(jnp.minimum(f, 15))
 
 
@@ -55,7 +55,7 @@ LOSSES = {**_DIVERGENCES, "gan": lambda q, p: (softplus(q), -softplus(-p))}
 
 
 def adversarial_loss(on_real: Any, on_generated: Any, loss: str = "gan") -> Float[Array, ""]:
-    """What a generator makes small, given a critic f ≈ log q/p of the real law q and the generated law p.
+    """The generator's loss, given a critic f ≈ log q/p of the real density q and the generated density p.
 
     **Arguments:** `on_real`, `on_generated`: f on samples of each, of shapes (n,) and (m,). `loss` is one of:
     - "gan": E_q softplus(f) + E_p softplus(−f), whose gradient does not vanish where the critic is sure;
@@ -78,7 +78,7 @@ _GAINS = {name: functools.partial(adversarial_loss, loss=name) for name in _BOUN
 
 
 class _Quadratic(eqx.Module):
-    """The exact form of the log ratio of two normal laws."""
+    """The exact form of the log ratio of two normal distributions."""
 
     matrix: Any
     vector: Any
@@ -163,7 +163,7 @@ class LogRatio(Result):
 
     @property
     def accuracy(self) -> float:
-        """How often the sign tells which sample a held-out row is from: 0.5 for equal laws, 1 for disjoint ones."""
+        """How often the sign tells which sample a held-out row is from: 0.5 if they are alike, 1 if disjoint."""
         return float(np.mean(self.held_out[0] > 0) + np.mean(self.held_out[1] <= 0)) / 2
 
     def divergence(self, name: str = "symmetric-kl") -> CriticDistance:
@@ -194,19 +194,19 @@ def log_ratio(
 ) -> LogRatio:
     """Learn log q/p from samples `x` of q and `y` of p, by telling them apart (Chen et al. 2018).
 
-    A quarter of the rows is held out for the divergences. An eighth guards against overfitting: the result is the
-    last critic that is about as good on them as the best one. If that is the first, which is 0, all divergences are
-    exactly 0: the laws are alike, or there are too few rows, or `learning_rate` is too large.
+    A quarter of the rows is held out for the divergences. An eighth guards against overfitting: the result is the last
+    critic that is about as good on them as the best one. If that is the first, which is 0, all divergences are exactly
+    0: the distributions are alike, or there are too few rows, or `learning_rate` is too large.
 
     **Arguments:**
     - `x`, `y`: of shapes (n, ...) and (m, ...); n and m may differ.
-    - `critic`: "network", of `hidden` layers of `width` ReLUs; "quadratic", which is exact for normal laws; or an
-      Equinox module from one row, with standardized columns, to a scalar.
+    - `critic`: "network", of `hidden` layers of `width` ReLUs; "quadratic", which is exact for normal distributions; or
+      an Equinox module from one row, with standardized columns, to a scalar.
     - `fit`: the divergence whose bound the critic makes large. "js" is logistic regression; "kl", "reverse-kl" and
       "pearson" have the same optimum, and more noise.
     - `learning_rate`, `steps`: of Adam. The rate is 0.005 by default; the few weights of "quadratic" have farther to
       go, and for d columns its rate is 0.3/d if that is more.
-    - `key`: for all that is random.
+    - `key`: the PRNG key or seed for all random choices.
     - `options`: `callback`, `checkpoint` and `progress` of `minimize`.
 
     **Returns:** a `LogRatio`. A warning says if the samples overlap too little to determine a ratio, if outliers

@@ -1,4 +1,4 @@
-"""Methods of this room as estimators of scikit-learn."""
+"""Methods of this subpackage as estimators of scikit-learn."""
 
 from __future__ import annotations
 

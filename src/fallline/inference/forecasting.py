@@ -2,10 +2,10 @@
 
     yₜ = c + b t + sₜ + Σₖ φₖ yₜ₋ₖ + σ εₜ,   k in `lags`,  εₜ standard normal
 
-The trend b t and the season sₜ, which repeats, are there if the record clearly has them.
+The trend b t and the season sₜ, which repeats, are there if the time series clearly has them.
 
-For given parameters and the record's last values, each future value is normal, and so is their total. The means follow
-the recursion without noise; the variance of step h is σ² Σ_{j<h} ψⱼ², where ψ is the response to one shock.
+For given parameters and the time series's last values, each future value is normal, and so is their total. The means
+follow the recursion without noise; the variance of step h is σ² Σ_{j<h} ψⱼ², where ψ is the response to one shock.
 `confidence_distributions` has source and guarantee.
 """
 
@@ -65,7 +65,7 @@ class Forecast(Predictive):
     `interval()` has the ends for each step, `total().interval()` those of their sum, and `rvs` draws whole paths.
     `plug_in` is the usual forecast, which trusts its estimates. `notes`, also named `warnings`, say in words what
     speaks against the model. `terms` has its trend and season; `backtest` says how often such intervals held in the
-    record's past, or is None; and `success` is false if that was too seldom.
+    time series's past, or is None; and `success` is false if that was too seldom.
     """
 
     def __init__(
@@ -89,7 +89,7 @@ class Forecast(Predictive):
 
     @property
     def success(self) -> bool:
-        """Whether such intervals held about as often as they say, as far as the record's past tells."""
+        """Whether such intervals held about as often as they say, as far as the time series's past tells."""
         return self.backtest is None or not self.backtest.failure
 
     def rvs(self, size: int, *, key: Any = 0) -> Float[np.ndarray, "size steps"]:
@@ -135,23 +135,23 @@ def forecast(
     draws: int = 10_000,
     key: Any = 0,
 ) -> Forecast:
-    """Intervals for the next values of a series, and for their total, that allow for a short record.
+    """Intervals for the next values of a series, and for their total, that allow for a short time series.
 
     **Arguments:**
-    - `y`: the record, of shape (n,), at equal distances in time, the oldest first. Take the logarithm of what grows by
-      a share each step.
+    - `y`: the time series, of shape (n,), at equal distances in time, the oldest first. Take the logarithm of what
+      grows by a fraction each step.
     - `steps`: how far ahead.
     - `lags`: on how many earlier values one depends, or on which: `(1, 12, 13)` for months whose season drifts.
     - `trend`: whether the model has a linear trend; with `"auto"` if its p-value is below 0.002.
     - `season`: the period of a pattern that repeats, such as 12 for months, or None. `"auto"` looks for one of up to 60
-      steps that the record has three times.
+      steps that the time series has three times.
     - `bootstrap`: draw the parameters by resampling the residuals, which also corrects the bias of least squares.
     - `draws`, `key`: how many draws of the parameters, and their key or seed.
 
-    **Returns:** a `Forecast`. Printed, it also says how often such intervals held in the record's own past; that
+    **Returns:** a `Forecast`. Printed, it also says how often such intervals held in the time series's own past; that
     check is always made without the bootstrap. If they held clearly too seldom, a warning says so.
 
-    **Raises:** `InputError` for a record that is too short or has no noise, and for more steps than a series that
+    **Raises:** `InputError` for a time series that is too short or has no noise, and for more steps than a series that
     explodes allows. Within that horizon a warning says that it explodes.
     """
     y, steps, lags = _checked(y, steps, lags)
@@ -216,13 +216,13 @@ def backtest(
     level: float = 0.9,
     window: int | None = None,
 ) -> Backtest:
-    """Forecast a record's own past, each time from what came before, and count how often the intervals held.
+    """Forecast a time series's own past, each time from what came before, and count how often the intervals held.
 
-    The other arguments are those of `forecast`. Each forecast sees the last `window` values, or else all earlier
-    ones, from five more than the model needs. At most the last 200 are made. Forecasts of several steps overlap, so
-    their shares are less certain than their number suggests. `"auto"` is decided once, from the last `window` values.
+    The other arguments are those of `forecast`. Each forecast sees the last `window` values, or else all earlier ones,
+    from five more than the model needs. At most the last 200 are made. Forecasts of several steps overlap, so their
+    fractions are less certain than their number suggests. `"auto"` is decided once, from the last `window` values.
 
-    **Raises:** `InputError` as `forecast` does, and if the record leaves nothing to forecast.
+    **Raises:** `InputError` as `forecast` does, and if the time series leaves nothing to forecast.
     """
     y, steps, lags = _checked(y, steps, lags)
     if window is not None:
@@ -304,7 +304,7 @@ def _run(start: Any, lags: Any, phis: Any, shocks: Any) -> Float[np.ndarray, "dr
 def _futures(
     y: Any, steps: int, lags: Any, terms: Terms, fit: Regression, betas: Any, sigmas: Any
 ) -> tuple[_Futures, _Futures]:
-    """What follows the record for the draws that do not explode, and for the estimate."""
+    """What follows the time series for the draws that do not explode, and for the estimate."""
     betas, sigmas = np.vstack([fit.beta, betas]), np.vstack([fit.sigma, sigmas])
     phis = betas[:, 1 : 1 + len(lags)]
     with np.errstate(over="ignore", invalid="ignore"):

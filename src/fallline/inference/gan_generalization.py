@@ -1,6 +1,6 @@
 """Check a generator: how many different samples it has, and how far it is from the data for a critic made for it.
 
-A class F of critics gives a distance between two laws:
+A class F of critics gives a distance between two distributions:
 
     W_F(p, q) = sup_{f ∈ F} |E_p f − E_q f|
 
@@ -13,7 +13,7 @@ small class takes few, but may not see that a generator has collapsed. A class m
 | mixtures of Gaussians        | log p₁ − log p₂ of two mixtures       | `critic="mixture"`          |
 | an exponential family        | ⟨v, T(x)⟩, ‖v‖ ≤ 1                    | `critic=T`                  |
 | invertible networks          | log p₁ − log p₂ of two such networks  | `critic="invertible"`       |
-| injective networks           | critics of both laws plus noise β     | `smoothed_critic_distance`  |
+| injective networks           | critics of both distributions plus noise β     | `smoothed_critic_distance`  |
 
 `diversity` needs no critic: a generator with N different samples repeats one among about √N.
 
@@ -21,7 +21,7 @@ Source: Y. Bai, T. Ma and A. Risteski, *Approximability of Discriminators Implie
 1806.10586), sections 3 and 4; for `diversity` S. Arora, A. Risteski and Y. Zhang, *Do GANs learn the distribution?*,
 ICLR 2018.
 
-Guarantee: if both laws are in the class of generators, then c σ_min/(σ_max √d) W₁ ≤ W_F ≤ W₁ for Gaussians;
+Guarantee: if both distributions are in the class of generators, then c σ_min/(σ_max √d) W₁ ≤ W_F ≤ W₁ for Gaussians;
 γ/√β √KL ≲ W_F ≲ β/√γ √KL for an exponential family with γ ≤ ∇² log Z ≤ β; and KL(p‖q) + KL(q‖p) ≤ W_F for invertible
 networks. W_F of samples is off by at most four times the Rademacher complexity, on average. No training is sure to find
 the supremum, so a distance on held-out rows estimates a lower bound.
@@ -32,7 +32,7 @@ bounds by W₁ hold only for that. `diversity` counts all pairs of near-duplicat
 the paper looks at the closest pairs by eye; `birthday_support` is the paper's test.
 
 Use it to judge a trained generator, or to compare several. A distance of 0 shows only that this class sees no
-difference: a generator that has learned its data by heart passes, and only `diversity` finds it out.
+difference: a generator that has memorized its data passes, and only `diversity` finds it out.
 """
 
 from __future__ import annotations
@@ -110,7 +110,8 @@ def critic_distance(
     - `standardize`: whether the distance is that of columns, or statistics, in units of their spread in `real`.
     - `bound`: on the critic's weights, for data with mean 0 and spread 1. Compare distances at the same bound only.
     - `starts`: so many critics take `steps` steps each, and the best on the training rows is measured.
-    - `key`: for all that is random. `options`: `callback`, `checkpoint` and `progress` of `minimize`.
+    - `key`: the PRNG key or seed for all random choices. `options`: `callback`, `checkpoint` and `progress` of
+      `minimize`.
 
     **Raises:** `InputError` for samples and numbers that cannot be used; `RunError` if the training diverges.
     """
@@ -167,7 +168,7 @@ def _compared(
 
 
 def _gaps(on_x: Float[Array, "n starts"], on_y: Float[Array, "m starts"]) -> Float[Array, ""]:
-    """E_p f − E_q f, summed over the starts, which share no weights."""
+    """E_p f − E_q f, summed over the initial points, which share no weights."""
     return jnp.sum(on_x) / len(on_x) - jnp.sum(on_y) / len(on_y)
 
 
@@ -227,9 +228,9 @@ def smoothed_critic_distance(
     key: Array | int = 0,
     **settings: Unpack[CriticOptions],
 ) -> SmoothedCriticDistance:
-    """min_β (W_F(p ∗ N(0, β²), q ∗ N(0, β²)) + β log(1/β))^½, for laws without a density (Bai, Ma and Risteski 2019).
+    """min_β (W_F(p ∗ N(0, β²), q ∗ N(0, β²)) + β log(1/β))^½, for singular distributions (Bai, Ma and Risteski 2019).
 
-    A generator with fewer inputs than outputs has such a law. The result has no unit.
+    A generator with fewer inputs than outputs has such a distribution. The result has no unit.
 
     **Arguments:** `noises`, the values of β as shares of the spread of `real`, at most 1/e, beyond which their price
     would fall again. The others, and `settings`, are those of `critic_distance`, without `checkpoint`.
@@ -262,7 +263,7 @@ class _Populations(Game):
 
 
 def gaussian_critic_distance(means: Any, covariances: Any, radius: float, *, key: Array | int = 0) -> float:
-    """W_F of two known normal laws for the critics relu(vᵀx + b), without samples (Bai, Ma and Risteski 2019).
+    """W_F of two known normal distributions for the critics relu(vᵀx + b), without samples (Bai, Ma and Risteski 2019).
 
     **Arguments:** `means`, of shape (2, d); `covariances`, of shape (2, d, d); `radius`, the bound D on |b|, which is
     at least the length of both means; `key` draws the 16 starts.
@@ -310,7 +311,7 @@ def empirical_wasserstein(x: Any, y: Any, *, standardize: bool = False) -> float
 def critic_samples_needed(
     error: float, dimension: int, critic: str = "gaussian", *, spread: float = 1.0, radius: float = 3.0
 ) -> int:
-    """The n with which W_F of two samples is on average within `error` of that of their laws: 4 R_n ≤ `error`.
+    """The n with which W_F of two samples is on average within `error` of that of their distributions: 4 R_n ≤ `error`.
 
     **Arguments:** `critic` chooses the bound on the Rademacher complexity R_n (Bai, Ma and Risteski 2019):
     - "gaussian": 2 (2D + σ √d)/√n, where D = `radius` bounds the means and σ = `spread` the standard deviations;

@@ -1,4 +1,4 @@
-"""The game in which a decoder and an encoder make their joint laws of (x, z) alike, and the model that it leaves."""
+"""The game in which a decoder and an encoder match their joint distributions of (x, z), and the resulting model."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _UNLIKE = 0.9  # the share told apart from which a training has failed
 
 
 class Implicit(eqx.Module):
-    """A conditional law that can only be sampled: a network of the condition and of `noises` normal numbers."""
+    """An implicit conditional distribution: a network of the condition and of `noises` normal numbers."""
 
     network: Any
     noises: int = eqx.field(static=True)
@@ -37,7 +37,7 @@ class Implicit(eqx.Module):
 
 
 class Gaussian(eqx.Module):
-    """A normal conditional law: a network gives its mean, and each coordinate has a learned standard deviation."""
+    """A conditional Gaussian: a network gives its mean, and each coordinate has a learned standard deviation."""
 
     network: Any
     log_spread: Any
@@ -122,8 +122,8 @@ class AdversarialModel(Result):
     """A trained generator, with its encoder if it has one. Check `told_apart` and `reconstruction_error`.
 
     **Fields:** `decoder` and `encoder`, modules of one row and its noise, for data in `units`; `latent`, the size of a
-    code; `examples`, up to 1,000 of the training samples; `status` and `history` of the run, whose `value` is the
-    critics' loss. A game has no test of convergence, so a complete run ends at its step limit: `success` rests on
+    latent vector; `examples`, up to 1,000 of the training samples; `status` and `history` of the run, whose `value` is
+    the critics' loss. A game has no test of convergence, so a complete run ends at its step limit: `success` rests on
     `told_apart`, which must be below 0.9, and on `doubts` about the data. `x` is the decoder.
     """
 
@@ -167,7 +167,7 @@ class AdversarialModel(Result):
         return (self.units.center + self.units.spread * rows).reshape(-1, *self.examples.shape[1:])
 
     def encode(self, x: Any, key: Array | int = 0) -> Float[np.ndarray, "n latent"]:
-        """A draw of the code for each sample in `x`, of shape (n, ...)."""
+        """A draw of the latent vector for each sample in `x`, of shape (n, ...)."""
         if self.encoder is None:
             raise FalllineError("a GAN has no encoder; `alice` and `symmetric_vae` train one")
         rows = self.units(as_rows("x", x, 1, math.prod(self.examples.shape[1:])))
@@ -175,7 +175,7 @@ class AdversarialModel(Result):
 
     @property
     def reconstruction_error(self) -> float:
-        """The squared error of encoding and decoding `examples`, over their variance: 2 if the codes say nothing."""
+        """The squared error of encoding and decoding `examples`, over their variance: 2 for uninformative latents."""
         x, again = (self.units(a.reshape(len(a), -1)) for a in (self.examples, self.decode(self.encode(self.examples))))
         return float(np.mean((again - x) ** 2) / np.mean(x**2))
 

@@ -29,9 +29,9 @@ class Predictive:
     """A predictive distribution from anybody's draws of the parameters: `Predictive(stats.norm(means, sigmas))`.
 
     **Arguments:**
-    - `law`: a frozen distribution of `scipy.stats`, whose parameters broadcast to the shape (draws, *shape). They may
-      come from a posterior, from `likelihood_draws` or from `bootstrap_draws`. Each entry of `shape` is one future
-      observation; for one draw these are independent.
+    - `distribution`: a frozen distribution of `scipy.stats`, whose parameters broadcast to the shape (draws, *shape).
+      They may come from a posterior, from `likelihood_draws` or from `bootstrap_draws`. Each entry of `shape` is one
+      future observation; for one draw these are independent.
     - `exact`: Q in closed form, if there is one, as a frozen distribution whose parameters broadcast to `shape`.
     - `plug_in`: the prediction that takes the estimate for the truth, a `Predictive` of one draw, for comparison.
 
@@ -87,7 +87,7 @@ class Predictive:
         return self.family.mean(**self.parameters).mean(0)
 
     def std(self) -> Any:
-        """The standard deviation, of the observation's own noise and of the doubt about its parameters."""
+        """The standard deviation, of the observation's own noise and of the uncertainty about its parameters."""
         if self._exact is not None:
             return np.fmin(self._exact.std(), np.full(self.shape, np.inf))  # SciPy has NaN for Cauchy's tails
         means, variances = self.family.stats(**self.parameters)
@@ -107,7 +107,7 @@ class Predictive:
         return Predictive(self._sum(), plug_in=self.plug_in and self.plug_in.total())
 
     def _sum(self) -> Any:
-        """The law of the sum for each draw."""
+        """The distribution of the sum for each draw."""
         p, stats, count = self.parameters, scipy.stats, self.shape[-1]
         shift, are_alike = p["loc"].sum(-1), not any(np.ptp(value, axis=-1).any() for value in p.values())
         match self.family.name:
@@ -172,7 +172,7 @@ def tails(level: Any, argument: str = "level") -> tuple[float, float]:
 
 
 def check_draws(argument: str, draws: Any, numbers: float) -> None:
-    """Refuse anything but a count of draws that fit into memory with these many numbers each."""
+    """Reject anything but a count of draws that fit into memory with these many numbers each."""
     check_count(argument, draws, 1)
     check_allocation(argument, draws, 32.0 * draws * numbers, "fewer draws")
 

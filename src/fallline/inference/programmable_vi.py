@@ -1,7 +1,7 @@
 """Programmable variational inference: unbiased gradients of any objective that is a probabilistic program.
 
-Model, guide and objective are NumPyro programs. Each random choice v, with the law D(p), has a strategy that turns the
-result l(v) of the rest of the program into an estimate of the derivative of E l(v):
+Model, guide and objective are NumPyro programs. Each random choice v, with the distribution D(p), has a strategy that
+turns the result l(v) of the rest of the program into an estimate of the derivative of E l(v):
 
     reparam, implicit   d l(g(p, ε)),  where v = g(p, ε)
     reinforce           d l(v) + (l(v) − b) d log D(v; p)
@@ -262,10 +262,10 @@ def fit(
     - `samples`: the number of independent estimates that a step averages.
     - `solver`: one for minibatches; by default `optimizer(optax.adam, learning_rate=0.01)`. Where that leaves `elbo`
       or `iwelbo` short of its optimum, as with data in large or small units, Newton steps finish the default's work.
-    - `steps`: the step limit; `key`: of `jax.random`, or a seed.
+    - `steps`: the step limit; `key`: a JAX PRNG key or an integer seed.
     - `options`: `stop`, `record`, `every` (50 by default), `callback`, `checkpoint`, `progress`, as for `minimize`.
 
-    **Returns:** a `VariationalFit`. Nobody knows the exact gradient, so the run ends at its step limit: ask for
+    **Returns:** a `VariationalFit`. Nobody knows the exact gradient, so the run ends at its step limit: check
     `success`, or print it. A run that diverges warns, and holds the last finite parameters.
 
     **Raises:** `InputError` before the training is compiled: as `expectation`, for sites of guide and model that do not

@@ -39,7 +39,7 @@ class Neurons(eqx.Module):
         return sign * jax.nn.relu(v @ x + b)
 
     def expected(self, mean: Array, covariance: Array) -> Float[Array, " starts"]:
-        """Under a normal law: m Φ(m/s) + s φ(m/s), with m = vᵀμ + b and s² = vᵀΣv."""
+        """Under a normal distribution: m Φ(m/s) + s φ(m/s), with m = vᵀμ + b and s² = vᵀΣv."""
         v, b, sign = self._weights()
         m, s = v @ mean + b, jnp.sqrt(jnp.sum(v @ covariance * v, axis=1))
         return sign * (m * jax.scipy.stats.norm.cdf(m / s) + s * jax.scipy.stats.norm.pdf(m / s))
@@ -145,7 +145,7 @@ def invertible_generator(weights: Any, biases: Any, *, slope: float = 0.5) -> In
 
 
 def check_slope(slope: Any) -> None:
-    """Refuse a least slope of 0, with which the activation has no inverse, and one above the largest, 1."""
+    """Reject a least slope of 0, with which the activation has no inverse, and one above the largest, 1."""
     check_positive("slope", slope)
     if slope > 1:
         raise InputError("slope", slope, "a number above 0 and at most 1")

@@ -110,7 +110,7 @@ def sgld(
     - `temperature`: T, for noise of variance 2ηT in each coordinate. By default 1/b for a batch of b examples, which is
       the Bayesian posterior's if the batch has all of them. The paper has 1/2, σ = √η, with which the fit is poor.
     - `noise`: instead, the standard deviation σ of the noise, a number or a schedule.
-    - `seed`: an integer or a key of `jax.random` for the noise. Runs with the same seed have the same noise.
+    - `seed`: an integer seed or a JAX PRNG key for the noise. Runs with the same seed have the same noise.
 
     **Raises:** `InputError` for numbers that are not positive, and where both `temperature` and `noise` are given;
     in `init`, for parameters that are not real; in `update`, for gradients of examples that are missing.
@@ -267,7 +267,7 @@ def running_bound(state: Any, *, examples: int, sub_gaussian: float = 0.5) -> Ru
     - `examples`: n, the number of examples in the data set, not in a batch.
     - `sub_gaussian`: R, 1/2 for a loss in [0, 1], such as the 0/1 loss.
 
-    **Raises:** `InputError` if the state contains none of them, and for numbers out of range.
+    **Raises:** `InputError` if the state contains none of them, and for values out of range.
     """
     check_count("examples", examples, 1)
     check_positive("sub_gaussian", sub_gaussian)
@@ -339,7 +339,7 @@ def sgld_generalization(
     - `sub_gaussian`: R of the loss whose gap is bounded, 1/2 for the 0/1 loss.
     - `steps`: the number of steps, if both `learning_rate` and `noise` are single numbers.
 
-    **Raises:** `InputError` for numbers out of range, and for steps that do not agree.
+    **Raises:** `InputError` for values out of range, and for steps that do not agree.
 
     **Source:** Pensia, Jog and Loh (2018), the bound for updates of norm at most η_t L with Gaussian noise.
     """
@@ -381,7 +381,7 @@ def examples_needed(
 
     **Arguments:** `information` — the bound on I(S; W) in nats, at least 0.
 
-    **Raises:** `InputError` for numbers out of range.
+    **Raises:** `InputError` for values out of range.
 
     **Source:** Xu and Raginsky (2017), recalled.
     """

@@ -33,9 +33,9 @@ def expectation(program: Callable[[], Any], key: Any, strategies: Mapping[str, A
 
     **Arguments:**
     - `program`: a function without arguments that calls `numpyro.sample` and returns a real scalar.
-    - `key`: of `jax.random`, or a seed.
-    - `strategies`: a `strategy`, or its name, by the name of a site. The other sites have `"reparam"` if their law
-      allows it, and else `"reinforce"`.
+    - `key`: a JAX PRNG key or an integer seed.
+    - `strategies`: a `strategy`, or its name, by the name of a site. The other sites have `"reparam"` if their
+      distribution allows it, and else `"reinforce"`.
 
     **Raises:** `InputError` for a strategy that does not fit its site or names none, for a name that is used twice, for
     a result that is no scalar, and for more than 2²⁰ combinations of enumerated values.

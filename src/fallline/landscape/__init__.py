@@ -1,4 +1,4 @@
-"""Study the landscape of an objective: measurements at a point, and test problems with known solutions."""
+"""Loss landscapes: local optimality, stability, implicit bias, and demonstrations of theorems."""
 
 from .attention_path import AttentionPath, attention_loss, attention_path
 from .computational_robustness import Advantage, RobustTask, computational_robustness, moment_gap, sq_advantage

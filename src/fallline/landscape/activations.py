@@ -86,7 +86,7 @@ class Covariance(NamedTuple):
 
 
 def covariance(first: Activations, second: Activations) -> Covariance:
-    """Compute all products in the precision of the data, and add up the blocks in 64 bits.
+    """Compute all products in the precision of the data, and add up the blocks in float64.
 
     **Raises:** `InputError` for numbers that are not finite, and for those whose squares are not.
     """

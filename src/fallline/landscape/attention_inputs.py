@@ -156,7 +156,7 @@ def _of_layer(keys: Any, queries: Any, bias: Any, head: int) -> Scores:
 
 
 def _numbers(name: str, value: Any, expected: str, ndim: int | None = None) -> Any:
-    """A finite array in 64 bits on the host."""
+    """A finite array in float64 on the host."""
     if is_traced(value):
         raise InputError(name, "a traced value", "a concrete array: margins are computed on the host")
     with jax.enable_x64(True):  # or 64-bit numbers would be converted to 32

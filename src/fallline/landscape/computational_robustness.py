@@ -1,13 +1,14 @@
-"""Data that a hidden rule classifies robustly, while no network finds that rule.
+"""Computational hardness of robust learning: a robust classifier exists, but training does not find it.
 
 r hidden directions U in ℝᴰ, and a label y that is 0 or 1. Each hidden coordinate is near a node of a Gauss–Hermite
 quadrature, with its weight as probability: of q nodes for y = 0, of q + 1 for y = 1. The other coordinates are noise.
 
     c = √(1 − σ²) node + σ g,    x = (τ (2y − 1),  U c + (I − UUᵀ) g')    with g, g' ~ N(0, 1)
 
-The nodes of the two classes are apart, so who knows U can tell the classes by their log-likelihood ratio, even if the
-hidden coordinates move, by about ½ gap √r in all. But both classes have the moments of N(0, 1) up to the order 2q − 1,
-so without U they look alike. What training finds is the leak, the sign of x₀, which a change of 2τ turns around.
+The nodes of the two classes are apart, so anyone who knows U can tell the classes by their log-likelihood ratio, even
+if the hidden coordinates move, by about ½ gap √r in all. But both classes have the moments of N(0, 1) up to the order
+2q − 1, so without U they look alike. What training finds is the leak, the sign of x₀, which a change of 2τ turns
+around.
 
 | paper or symbol             | here                                  |
 |-----------------------------|---------------------------------------|
@@ -25,8 +26,8 @@ sizes that is illustrated, not proved.
 
 Departures: the paper has mixtures of Gaussians with a proof for them; its version with cryptography is not included.
 
-It is a construction that teaches: use it to try a defense on data where robustness is possible for certain. In smaller
-sizes networks learn the rule: from 20,000 examples in 20 dimensions with 3 nodes, and for some directions with 5.
+It demonstrates a theorem: use it to try a defense on data where robustness is possible for certain. In smaller sizes
+networks learn the rule: from 20,000 examples in 20 dimensions with 3 nodes, and for some directions with 5.
 `robustness_report` and `select_robust` are for your own models.
 """
 
@@ -68,7 +69,7 @@ class RobustTask(eqx.Module):
     leak: Float[Array, ""]
 
     def draw(self, rows: int, key: Any = 0) -> tuple[Float[Array, "rows D+1"], Int[Array, " rows"]]:
-        """Random examples and their labels. `key` — of `jax.random`, or a seed."""
+        """Random examples and their labels. `key` — a JAX PRNG key or an integer seed."""
         check_count("rows", rows, 1)
         random, (dimension, hidden) = _generator(key, "draw"), self.frame.shape
         y = random.integers(0, 2, rows)
@@ -122,9 +123,9 @@ def computational_robustness(
 
     **Arguments:** `dimension` — D; `hidden` — the number r of hidden directions; `nodes` — q, the more, the harder;
     `noise` — σ, at most a sixth of the gap between the nodes of the classes, by default an eighth; `leak` — τ, 0 for
-    none; `key` — of `jax.random`, or a seed, for the directions.
+    none; `key` — a JAX PRNG key or an integer seed, for the directions.
 
-    **Raises:** `InputError` for numbers out of range.
+    **Raises:** `InputError` for values out of range.
     """
     check_count("dimension", dimension, 1)
     check_count("hidden", hidden, 1)
@@ -178,7 +179,7 @@ def moment_gap(nodes: int, order: int) -> float:
     """How far apart the moment of one order is in the two classes, along a hidden direction and without noise.
 
     It is the difference of the means of the Hermite polynomial of that order, relative to its standard deviation over
-    N(0, 1): 0 below the order 2q, and there q!/√(2q)!. Who knows the direction sees it in some 1/gap² examples.
+    N(0, 1): 0 below the order 2q, and there q!/√(2q)!. Anyone who knows the direction sees it in some 1/gap² examples.
 
     **Arguments:** `nodes` — q, those of the label 0; `order` — of the moment.
     """

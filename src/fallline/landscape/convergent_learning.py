@@ -7,7 +7,7 @@ Both see the same examples. With c_ij the correlation of unit i of the first net
     sparse prediction      min_W ½ E‖y − Wᵀx‖² + λ ‖W‖₁ with normalized units x and y
     shared clusters        spectral clustering of the units of both by |correlation|, within and between networks
 
-A unit with a high one-to-one correlation was learnt twice. Where only sparse prediction is good, a few units of each
+A unit with a high one-to-one correlation was learned twice. Where only sparse prediction is good, a few units of each
 network span the same subspace in another basis.
 
 | paper                          | here                                          |

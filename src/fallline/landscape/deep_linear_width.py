@@ -120,7 +120,7 @@ def initial_weights(
 ) -> list[Float[Array, "rows columns"]]:
     """W_1 … W_L with independent N(0, 1) entries; ℓ is of order ‖X‖²_F + ‖Y‖²_F there, whatever the width.
 
-    **Arguments:** `key` — a key of `jax.random`, or a seed; `depth` L counts the matrices.
+    **Arguments:** `key` — a JAX PRNG key or an integer seed; `depth` L counts the matrices.
 
     **Raises:** `InputError` for sizes below 1.
     """
@@ -163,7 +163,7 @@ def step_size(X: Any, depth: int, d_out: int) -> float:
 def certified_rate(X: Any, depth: int, d_out: int, step_size: float) -> float:
     """The factor 1 − ηLλ_r / (4 d_out) by which ℓ − OPT falls in each step, if the network is wide enough.
 
-    **Raises:** `InputError` for numbers out of range. Warns where η is above the theorem's.
+    **Raises:** `InputError` for values out of range. Warns where η is above the theorem's.
     """
     per_direction = _per_direction(X, depth, d_out, step_size)
     if (times := 3 * per_direction[0]) > 1 + 1e-6:
@@ -198,7 +198,7 @@ def required_width(
     `delta` δ, the probability of failure; `C`, the theorem's constant. Its value is not known, so only the growth of
     the result is meaningful.
 
-    **Raises:** `InputError` for numbers out of range.
+    **Raises:** `InputError` for values out of range.
     """
     for name, count in {"depth": depth, "rank": rank, "d_out": d_out}.items():
         check_count(name, count, 1)
@@ -260,7 +260,7 @@ class WidthSweep:
         return np.where(reached.any(axis=-1), reached.argmax(axis=-1), np.inf)
 
     def success(self, target: float = 1e-3) -> Float[np.ndarray, "depths widths"]:
-        """The share of seeds whose final gap is at most `target` times the first."""
+        """The fraction of seeds whose final gap is at most `target` times the first."""
         return np.mean(self.ratio <= target, axis=-1)
 
     @property

@@ -1,4 +1,4 @@
-"""Are the units of a network diverse enough that a small gradient means a small loss?
+"""Diversity of hidden units: when a small gradient implies a small loss.
 
 For the squared loss L = (1/2m) Σ rᵢ² of m predictions with residuals r and Jacobian J, the gradient is Jᵀr/m. So
 
@@ -24,7 +24,7 @@ Guarantee: the bound on the loss holds at every point, for any model with square
 
 Departures: the paper trains the first layer of a ReLU network with fixed outputs; here J is that of all parameters.
 
-Use it when training stalls, or to choose a start. It says nothing about new data.
+Use it when training stalls, or to choose an initial point. It says nothing about new data.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ def diversity(
       or a Flax NNX model; `inputs`: arrays that share one leading axis of examples.
     - `targets`: of the shape of the outputs.
 
-    It computes in 64 bits, whatever the model has.
+    It computes in float64, whatever the model has.
 
     **Raises:** `InputError` for more predictions than parameters, more than 8,192, or targets of another shape.
     """
@@ -141,7 +141,7 @@ def diversify(
     """Spread the directions of units: of given weights now, or during a training.
 
     - `diversify(weights)`: the same n units, one a row, with the same norms, after `steps` steps towards a smaller
-      discrepancy: a start.
+      discrepancy: an initial point.
     - `diversify(strength=0.1, where=lambda x: x["w"])`: an Optax transformation that adds the gradient of `strength`
       times the discrepancy. `where` picks the weights among the parameters; chain it before the optimizer.
 

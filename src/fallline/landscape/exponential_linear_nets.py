@@ -6,7 +6,7 @@ For k scalars or k matrices of shape (d, d), all local minima of the objective a
     F(W) = ½ ‖P − Y‖²,   P = W₁ ⋯ W_k,   ∂F/∂Wᵢ = (W₁ ⋯ Wᵢ₋₁)ᵀ (P − Y) (Wᵢ₊₁ ⋯ W_k)ᵀ
 
 But it has a plateau at p ≈ 0, which is flatter for larger k. `exponential_linear_nets` measures T(k), the number of
-steps until F is within a tolerance of its minimum 0, from many random starts at each depth.
+steps until F is within a tolerance of its minimum 0, from many random initializations at each depth.
 
 | paper         | here                       |
 |---------------|----------------------------|
@@ -27,8 +27,8 @@ p / wᵢ, which is inaccurate for wᵢ ≈ 0.
 
 Known exactly: gradient flow keeps wᵢ² − wⱼ² constant, so the smallest factor changes fastest, and can change its sign.
 If all factors are equal and the target has the opposite sign, the flow ends at w = 0 and never reaches y. With
-"xavier", E log|wᵢ| = −(γ + log 2)/2 = −0.635, so a typical start has |p| ≈ e^{−0.635 k}, and for half of the starts p
-has the wrong sign. With "near-identity", only a negative target is slow.
+"xavier", E log|wᵢ| = −(γ + log 2)/2 = −0.635, so a typical initial point has |p| ≈ e^{−0.635 k}, and for half of the
+initial points p has the wrong sign. With "near-identity", only a negative target is slow.
 
 Use it to test whether an optimizer, an initialization or a width has exponential time too. Methods with steps of fixed
 length do not: normalized gradient descent crosses the plateau in a time that hardly grows with k. In float32 the
@@ -144,7 +144,7 @@ def initial_factors(
     **Arguments:** `initialization` — "xavier", Gaussian with mean 0 and variance 1/width; "xavier-uniform",
     uniform with the same moments; "near-identity", the identity plus `scale` times "xavier".
 
-    **Raises:** `InputError` for another name, and for numbers out of range.
+    **Raises:** `InputError` for another name, and for values out of range.
     """
     check_choice("initialization", initialization, INITIALIZATIONS)
     check_count("depth", depth, 1)
@@ -167,7 +167,7 @@ def _draw(key: Array, scale: Any, *, shape: tuple[int, ...], initialization: str
 
 @dataclasses.dataclass(frozen=True)
 class DepthTimes:
-    """The runs from random starts at one depth.
+    """The runs from random initializations at one depth.
 
     **Fields:**
     - `steps`: the number of steps until the loss was within the tolerance; `cap` + 1 if it never was.
@@ -184,7 +184,7 @@ class DepthTimes:
 
     @property
     def censored(self) -> float:
-        """The share of the runs that stayed finite and did not reach the tolerance."""
+        """The fraction of the runs that stayed finite and did not reach the tolerance."""
         return (int(np.sum(self.steps > self.cap)) - self.overflowed) / len(self.steps)
 
     @property
@@ -211,7 +211,7 @@ class DepthSweep:
     **Fields:**
     - `rows`: the results for each depth, in the given order.
     - `path`: the history of one run, with the median number of steps at the last depth: arrays `"step"`, `"value"` and
-      `"gradient_norm"`, with the start and at most 200 more records.
+      `"gradient_norm"`, with the initial point and at most 200 more records.
     """
 
     rows: tuple[DepthTimes, ...]
@@ -246,12 +246,12 @@ def exponential_linear_nets(
     **Arguments:**
     - `depths`: the numbers of factors k, each at least 1; one program is compiled for each.
     - `initialization`, `scale`, `width`: as for `initial_factors`.
-    - `key`: a key of `jax.random`, or a seed. The starts for a depth do not depend on the other depths.
+    - `key`: a JAX PRNG key or an integer seed. The initial points for a depth do not depend on the other depths.
     - `target`: y; for matrices the target is y times the identity, whose determinant has the sign of y if the width is
       odd.
     - `solver`: any solver, instead of gradient descent with `step_size`.
-    - `tolerance`: the loss at which a run ends; `steps`: the largest number of steps.
-    - `replicas`: the number of random starts for each depth.
+    - `tolerance`: the loss at which a run ends; `steps`: the maximum number of steps.
+    - `replicas`: the number of random initializations for each depth.
 
     **Returns:** a `DepthSweep`.
 

@@ -115,7 +115,7 @@ def predict_learning_curve(
     """The energies that are left after each of the `steps` of gradient descent on the output weights.
 
     **Arguments:** `spectrum` — the energies of degree 0, 1, … before, such as those of `harmonic_spectrum`; `steps` —
-    whole numbers; `step_size` — below 2 / max a_k², by default 0.9 / max a_k².
+    integers; `step_size` — below 2 / max a_k², by default 0.9 / max a_k².
     """
     energies = np.asarray(as_floats("spectrum", spectrum, "an energy for each degree", ndim=1))
     check_counts("steps", steps, 0)
@@ -146,7 +146,7 @@ def checked_step(coefficients: np.ndarray, step_size: float | None) -> float:
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class HarmonicSpectrum:
-    """The shares of a mean squared residual that belong to the degrees 0, 1, …, K.
+    """The fractions of a mean squared residual that belong to the degrees 0, 1, …, K.
 
     `energy`, and its standard `error`; `reachable`: which degrees the activation can learn without biases;
     `mean_square`: of the residual.
@@ -159,7 +159,7 @@ class HarmonicSpectrum:
 
     @property
     def out_of_reach(self) -> float:
-        """The share that units without biases cannot learn, of these degrees."""
+        """The fraction that units without biases cannot learn, of these degrees."""
         return float(np.sum(self.energy[~self.reachable]))
 
     @property
@@ -188,11 +188,11 @@ class HarmonicSpectrum:
 def harmonic_spectrum(
     residual: Any, inputs: Any, activation: Callable[[Any], Any] = jax.nn.relu, degrees: int | None = None
 ) -> HarmonicSpectrum:
-    """What has a network not learnt yet, and what can its activation not learn? The spectrum of its residual.
+    """What has a network not learned yet, and what can its activation not learn? The spectrum of its residual.
 
     **Arguments:**
     - `residual`: targets minus predictions, a number or a row for each example. Take examples that the network was not
-      trained on: those it has memorized look learnt.
+      trained on: those it has memorized look learned.
     - `inputs`: a row for each example, centered; ten times as many examples as features or more.
     - `activation`: of the hidden units.
     - `degrees`: the highest degree K; by default as many as these examples can tell from noise, up to 6.

@@ -23,8 +23,8 @@ Understanding of Overparametrization in Deep Learning*, joins them with the quad
 
 Guarantee: for regression the limit does not depend on step sizes, minibatches, or momentum added to ∇ψ(w); momentum
 added to w itself breaks it. For separable classes and the exponential or logistic loss the margin tends to the largest
-one, like 1/log t with constant steps and about 1/√t with steps of length c/√t. That small starts of any factorization
-find the least nuclear norm was only a conjecture, and has counterexamples.
+one, like 1/log t with constant steps and about 1/√t with steps of length c/√t. That small initializations of any
+factorization find the least nuclear norm was only a conjecture, and has counterexamples.
 
 Departures: the paper proves the limits and gives no method to compute them; Newton's method and the linear programs are
 ours.
@@ -98,7 +98,7 @@ def implicit_bias(X: Any, y: Any, mirror: Mirror | None = None, start: Any = Non
     - `start`: w₀, of shape (d,), or a number for all; by default the minimizer of ψ.
 
     **Raises:** `InputError` for data that are no finite real arrays of these shapes, for a `y` that no linear model
-    fits, and for a start outside the domain of ψ.
+    fits, and for an initial point outside the domain of ψ.
     """
     psi = Euclidean() if mirror is None else mirror
     if not isinstance(psi, Mirror):
@@ -183,7 +183,7 @@ class Margin:
     signed: Float[np.ndarray, "n d"] = dataclasses.field(repr=False)
 
     def share(self, w: Any) -> float:
-        """The margin of the weights `w` as a share of the largest: 1 at best, negative where an example is wrong."""
+        """The margin of the weights `w` as a fraction of the largest: 1 at best, negative where an example is wrong."""
         w = as_float64("w", w, f"an array of shape {self.x.shape}", ndim=1)
         if w.shape != self.x.shape or not w.any():
             raise InputError("w", trees.describe(w), f"an array of shape {self.x.shape} that is not zero")
@@ -204,8 +204,8 @@ def largest_margin(X: Any, labels: Any, norm: str = "l2") -> Margin:
     **Arguments:** `X` of shape (n, d), a column of ones in it where the model has an intercept; `labels` of shape (n,),
     with two different values; `norm`: "l2", "l1" or "linf".
 
-    **Raises:** `InputError` for data of another kind, and for classes that no hyperplane through 0 separates.
-    Also where one does, but the columns are too uneven to find the best in 64 bits.
+    **Raises:** `InputError` for data of another kind, and for classes that no hyperplane through 0 separates. Also
+    where one does, but the columns are too uneven to find the best in float64.
     """
     check_choice("norm", norm, _ORDER)
     try:
@@ -290,7 +290,7 @@ def steepest_descent(
 
 
 def _examples(X: Any, y: Any, name: str = "y") -> tuple[Float[np.ndarray, "n d"], Float[np.ndarray, " n"]]:
-    """The data on the host, in 64 bits."""
+    """The data on the host, in float64."""
     if is_traced((X, y)):
         raise InputError("X", "a traced value", "a concrete array: the limit is computed on the host")
     rows = as_float64("X", X, "a real array of shape (n, d), an example a row", ndim=2)

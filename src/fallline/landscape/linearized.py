@@ -1,4 +1,4 @@
-"""A model's predictions at a point, and the singular values of their Jacobian, in 64 bits whatever the model has."""
+"""A model's predictions at a point, and the singular values of their Jacobian, in float64 whatever the model has."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where do the bad local minima of small networks hide? Found by descent, certified, and grouped by symmetry.
+"""Spurious local minima of small ReLU networks: found by descent, certified, and grouped by symmetry.
 
 k teacher units with orthonormal weights vⱼ = eⱼ, n student units wᵢ, Gaussian inputs:
 
@@ -8,8 +8,9 @@ This is a sum of arc-cosine kernels of order 1. With the kernel k₀ of order 0 
 
     ∂F/∂wᵢ = Σ_u ± (‖u‖ sin θ wᵢ/(2π ‖wᵢ‖) + k₀(wᵢ, u) u)    + for students, − for teachers
 
-Descent from Gaussian starts ends at W = V up to the order of the units, or at a local minimum that is worse. There,
-with λ the smallest curvature, γ the norm of the gradient and B a bound on the third derivative, a minimum is within
+Descent from Gaussian initializations ends at W = V up to the order of the units, or at a local minimum that is worse.
+There, with λ the smallest curvature, γ the norm of the gradient and B a bound on the third derivative, a minimum is
+within
 
     r = (3λ − √(9λ² − 25γB)) / 2B
 
@@ -26,9 +27,9 @@ Guarantee: for 6 ≤ n = k ≤ 20 there are minima that are not global (Theorem 
 second-order stationary point is no worse than the best linear predictor.
 
 Departures: steps of 2/n, below the inverse of the largest curvature; Newton's steps finish each descent. The
-certificate is computed in 64 bits and is no proof, where the paper's uses exact arithmetic.
+certificate is computed in float64 and is no proof, where the paper's uses exact arithmetic.
 
-It is a construction that teaches: no data are needed. `linear_floor` is for networks of one's own.
+It demonstrates a theorem: no data are needed. `linear_floor` is for networks of one's own.
 """
 
 from __future__ import annotations
@@ -107,12 +108,12 @@ class MinimaSearch:
 def local_minima_search(
     teachers: int = 8, students: int | None = None, *, trials: int = 100, key: Any = 0, step_size: float | None = None
 ) -> MinimaSearch:
-    """Search the local minima of a teacher–student network, from many random starts at once.
+    """Search the local minima of a teacher–student network, from many random initializations at once.
 
-    **Arguments:** `teachers` — k, also the dimension of the inputs; `students` — n, at least k and by default k;
-    `key` — a key of `jax.random`, or a seed; `step_size` — of gradient descent, by default 2/n.
+    **Arguments:** `teachers` — k, also the dimension of the inputs; `students` — n, at least k and by default k; `key`
+    — a JAX PRNG key or an integer seed; `step_size` — of gradient descent, by default 2/n.
 
-    It computes in 64 bits. 1,000 searches with k = 8 take some ten seconds.
+    It computes in float64. 1,000 searches with k = 8 take some ten seconds.
     """
     check_count("teachers", teachers, 1)
     students = teachers if students is None else students
@@ -191,7 +192,7 @@ def _gradient(weights: Array) -> Array:
 
 
 def _descend_all(starts: np.ndarray, step_size: float) -> np.ndarray:
-    """Where descent from each start nearly ends. A search that has ended makes room for the next one."""
+    """Where descent from each initial point nearly ends. A search that has ended makes room for the next one."""
     ends, ages = starts.copy(), np.zeros(len(starts), int)
     running, following = np.arange(_LANES) % len(starts), min(_LANES, len(starts))
     while True:

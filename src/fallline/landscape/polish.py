@@ -18,7 +18,7 @@ programs.
 
 Guarantee: the loss never rises.
 
-Use it where another optimizer stopped, in 64 bits and with up to some thousand parameters: each step computes a dense
+Use it where another optimizer stopped, in float64 and with up to some thousand parameters: each step computes a dense
 Hessian. Far from a minimum it takes a step for each kink that it meets.
 """
 
@@ -248,7 +248,7 @@ def _units(hessian: Float[Array, "n n"]) -> Float[Array, " n"]:
 def polish(tolerance: float = 0.0) -> Polish:
     """From where an optimizer stopped to a minimum on kinks, for networks of ReLUs with up to some thousand parameters.
 
-    Run it in 64 bits, then ask `fallline.certify`: `minimize(loss, x, fallline.landscape.polish())`.
+    Run it in float64, then call `fallline.certify`: `minimize(loss, x, fallline.landscape.polish())`.
 
     **Arguments:** `tolerance` — it ends where a step promises to lower the loss by at most this part; by default by
     rounding errors.

@@ -173,7 +173,7 @@ def quadratic_network(
     - `X`, `y`, `loss`: see `QuadraticNetwork`. Predictions are never negative.
     - `units`: by default ⌈√(2n)⌉, or d where that is less: enough for the guarantee.
     - `weight_decay`: λ; by default a hundredth of the least λ for which all weights vanish.
-    - `steps`: the most steps of L-BFGS; `key`: of the start.
+    - `steps`: the maximum number of steps of L-BFGS; `key`: of the initial point.
     - `standardize`: whether the decay is that of the weights of whitened inputs, with the identity as their second
       moment. Without it there is a warning where units or means decide the answer.
       The weights are in the units of `X` either way.

@@ -23,10 +23,10 @@ Source: A. R. Barron and J. M. Klusowski, *Approximation and Estimation for High
 Guarantee: the error is of the order L V/√M. For one hidden layer with fixed units the mean of f̃ is f. For targets with
 noise σ the risk of the best network with path variation V is of the order V σ √(L³ log d / n): `risk_bound`.
 
-Departures: the best of several drawings on the data; systematic resampling, which varies less than independent paths;
-several outputs, each with its share of the paths; inputs are measured by their largest values in the data, so that
-their units do not matter. Inputs far from 0 are centered first, which can give each unit of the first layer a bias,
-and the bias of an output far from 0 is kept as it is.
+Departures: the best of several samples on the data; systematic resampling, which varies less than independent paths;
+several outputs, each with its fraction of the paths; inputs are measured by their largest values in the data, so that
+their units do not matter. Inputs far from 0 are centered first, which can give each unit of the first layer a bias, and
+the bias of an output far from 0 is kept as it is.
 
 Ordinary training leaves so large a V that a sparse network needs most of the weights. Train with `path_variation` as a
 penalty first.
@@ -66,7 +66,7 @@ class SparseNetwork(Result):
 
     `model`: of the kind that was given; `nonzeros` of its `weights`, biases among them; `variation`: V; `error`: the
     root mean square difference of the outputs on the data, relative to their standard deviation, so that their mean has
-    the error 1; `repeats`: the number of drawings. It is a success up to an error of a half.
+    the error 1; `repeats`: the number of samples. It is a success up to an error of a half.
     """
 
     model: Any
@@ -141,9 +141,9 @@ def sample_sparse(
     **Arguments:**
     - `model`: an Equinox or Flax NNX model with ReLUs that takes one example, or a list of `(weights, bias)`.
     - `paths`: M, the most weights that a layer keeps.
-    - `data`: inputs, one example in each row. Of `repeats` drawings the one with the smallest error there is kept.
+    - `data`: inputs, one example in each row. Of `repeats` samples the one with the smallest error there is kept.
     - `systematic`: False draws independent paths, as the paper does.
-    - `key`: a key of `jax.random`, or a seed.
+    - `key`: a JAX PRNG key or an integer seed.
 
     **Raises:** `InputError` for other networks, and for one that is 0 everywhere.
     """
@@ -256,6 +256,6 @@ def _as_input(name: str, value: Any) -> Array:
 
 
 def _check_ramps(names: tuple[str, ...]) -> None:
-    """Refuse a network that has other activations than ReLUs between its layers."""
+    """Reject a network that has other activations than ReLUs between its layers."""
     if others := {*names[:-1]} - {"relu"} | {*names[-1:]} - {"identity"}:
         raise InputError("model", f"a network with {', '.join(sorted(others))}", "ReLUs between its layers")

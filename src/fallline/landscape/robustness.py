@@ -36,12 +36,12 @@ _BLOCK = 512  # rows of distances at a time
 
 @dataclasses.dataclass(frozen=True)
 class RobustnessReport:
-    """Shares of the examples that a model classifies rightly.
+    """Fractions of the examples that a model classifies correctly.
 
-    **Fields:** `radius` — by how much an input may move, in the Euclidean norm; `clean` — the share without attacks;
-    `attacks` — after each attack alone; `robust` — after all of them; `possible` — the share that another rule keeps:
-    for a task its hidden rule under the same attacks, else the nearest of these very examples; `unseen` — the share
-    that is right, but where the gradient is 0, so that steepest ascent says nothing.
+    **Fields:** `radius` — by how much an input may move, in the Euclidean norm; `clean` — the fraction without attacks;
+    `attacks` — after each attack alone; `robust` — after all of them; `possible` — the fraction that another rule
+    keeps: for a task its hidden rule under the same attacks, else the nearest of these very examples; `unseen` — the
+    fraction that is right, but where the gradient is 0, so that steepest ascent says nothing.
     """
 
     radius: float
@@ -66,7 +66,7 @@ class RobustnessReport:
 
 
 def robustness_report(model: Callable[[Any], Any], task: Any, eps: float) -> RobustnessReport:
-    """How many examples does a model classify rightly, if each input may move by `eps` in the Euclidean norm?
+    """How many examples does a model classify correctly, if each input may move by `eps` in the Euclidean norm?
 
     **Arguments:**
     - `model`: a function that JAX can differentiate, from inputs, one a row, to a score for each class; or to one
@@ -98,11 +98,11 @@ def robustness_report(model: Callable[[Any], Any], task: Any, eps: float) -> Rob
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class RobustChoice:
-    """The candidate with the largest share of robust examples, on average over the radii.
+    """The candidate with the largest fraction of robust examples, on average over the radii.
 
-    **Fields:** `index` and `model` of the candidate; `radii`; `robust` — for each candidate the share at each radius;
-    `slack` — with a probability of 95% the choice is at most that much worse than the best candidate on new examples,
-    under this attack.
+    **Fields:** `index` and `model` of the candidate; `radii`; `robust` — for each candidate the fraction at each
+    radius; `slack` — with a probability of 95% the choice is at most that much worse than the best candidate on new
+    examples, under this attack.
     """
 
     index: int

@@ -115,7 +115,7 @@ class UnitClusters:
 
     @property
     def mixed(self) -> float:
-        """The share of clusters with units of both."""
+        """The fraction of clusters with units of both."""
         return float(np.mean(np.all(self.counts > 0, axis=1)))
 
     def __str__(self) -> str:

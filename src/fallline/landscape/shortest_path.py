@@ -1,4 +1,4 @@
-"""Did training go the short way? The distance to a solution, and how closely the path kept to it.
+"""The shortest path of gradient descent: the distance to a solution, and how closely training kept to it.
 
 For f: ℝᵖ → ℝᵐ with more parameters than predictions and ‖θ − θ₀‖ = d, r = ‖f(θ) − y‖, let all singular values of the
 Jacobian near the path be between α and β. Gradient descent on ½r² with steps of at most 1/2β² then keeps to
@@ -6,7 +6,7 @@ Jacobian near the path be between α and β. Gradient descent on ½r² with step
     r₀ − β d  ≤  r  ≤  r₀ − (α/4) d          (the corridor)
     length of the path  ≤  4 r₀/α,    r_t² ≤ (1 − ηα²/2)ᵗ r₀²
 
-and every solution is at least r₀/β away from the start. With single random examples the rate is 1 − ηα²/2m, in
+and every solution is at least r₀/β away from the initial point. With single random examples the rate is 1 − ηα²/2m, in
 expectation.
 
 | paper      | here                                                  |
@@ -47,11 +47,11 @@ _SLACK = 1e-9  # rounding errors, relative to the first misfit
 
 @dataclasses.dataclass(frozen=True)
 class TrainingPath:
-    """A training from its start over the checkpoints to its end; the arrays have an entry for each of these points.
+    """The path of a training through its checkpoints; the arrays have an entry for each of these points.
 
-    `misfits`: r; `distances`: from the start; `length`: of the path through the checkpoints; `nearest`: how far the
-    nearest solution of the linearized model is from the start; `least`, `most`: α and β; `proved`: whether these hold
-    everywhere, or were measured at the points.
+    `misfits`: r; `distances`: from the initial point; `length`: of the path through the checkpoints; `nearest`: how far
+    the nearest solution of the linearized model is from the initial point; `least`, `most`: α and β; `proved`: whether
+    these hold everywhere, or were measured at the points.
     """
 
     misfits: Float[np.ndarray, " k"]

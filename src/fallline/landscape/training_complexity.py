@@ -1,4 +1,4 @@
-"""Which part of a target does a network learn first, which never, and which targets does no gradient method find?
+"""Spectral bias and hardness: what a network learns first, what never, and what no gradient method finds.
 
 A network of m units with fixed uniform directions u, f(x) = (1/m) Σ b_u φ(u·x), learns a target on the sphere by
 gradient descent on b. With many units and examples each step multiplies what is left of the harmonics of degree k by
@@ -31,7 +31,7 @@ hardness without proving it.
 Departures: the targets of the families are scaled to mean 0 and variance 1. `harmonic_spectrum` fits the energies to
 all pairs of examples, so that inputs need not be uniform.
 
-It is a construction that teaches: no data are needed. `harmonic_spectrum` is for networks of one's own.
+It demonstrates a theorem: no data are needed. `harmonic_spectrum` is for networks of one's own.
 """
 
 from __future__ import annotations
@@ -97,9 +97,9 @@ def training_complexity(
 ) -> LearningCurves:
     """Train the output weights of random units on a target with one harmonic of each degree, and compare with theory.
 
-    **Arguments:** `steps` — after which it is measured; `step_size` — as for `predict_learning_curve`; `key` — a key of
-    `jax.random`, or a seed. The prediction is for infinitely many units and examples: give many more than a degree has
-    harmonics.
+    **Arguments:** `steps` — after which it is measured; `step_size` — as for `predict_learning_curve`; `key` — a JAX
+    PRNG key or an integer seed. The prediction is for infinitely many units and examples: give many more than a degree
+    has harmonics.
     """
     check_count("degrees", degrees, 1)
     check_counts("steps", steps, 0)
@@ -270,7 +270,7 @@ def gradient_signal(
     """The variance over random targets f of E f(x) ∇h(x), the part of the squared loss's gradient that knows f.
 
     **Arguments:** `predict(model, inputs)` — one number for each row of inputs; `model` — a pytree of arrays, an
-    Equinox or a Flax NNX model; `key` — a key of `jax.random`, or a seed.
+    Equinox or a Flax NNX model; `key` — a JAX PRNG key or an integer seed.
 
     It is estimated from the gradients of two halves of the examples: their noise is independent.
     """

@@ -25,7 +25,7 @@ one. A solution exists for almost all tokens of dimension d ≥ max(T − 1, n).
 
 Departures: the paper solves its problems by general software; the duals in `least_norm` are ours.
 
-Use it to see which tokens a trained head has settled on and how far training has come: a share near 1 says that only
+Use it to see which tokens a trained head has settled on and how far training has come: a fraction near 1 says that only
 the norm of W still grows. Attention of large models often stays on many tokens; then set a `threshold`.
 """
 
@@ -77,7 +77,7 @@ class AttentionMargin:
     **Fields:**
     - `selected`: for each query the number of its token with the most attention; `several`: all that count as selected,
       as a mask over the tokens.
-    - `attention`: the share of a query's attention that the selected tokens have.
+    - `attention`: the fraction of a query's attention that the selected tokens have.
     - `margin`: the least difference of scores between a selected token and another, over the norm of W without its
       bounded part; `best.margin` is the largest possible, `share` their ratio.
     - `best`: the `TokenSVM` of these tokens; `finite`: W_fin, which is 0 where each query selects one token.

@@ -1,4 +1,4 @@
-"""Networks: what their layers do to a signal, and how they are trained."""
+"""Neural networks: pruning, Lipschitz bounds, adversarial training, convex training, approximation."""
 
 from .approximants import hat_network, product_network
 from .compact import compact

@@ -31,8 +31,8 @@ _SMOOTHEST = 6  # each further order of derivatives at least doubles the program
 def product_network(factors: int = 2, accuracy: int = 10) -> DenseNetwork:
     """A network that multiplies so many numbers from [0, 1].
 
-    With two factors the error is at most 2^−`accuracy`, and 0 where one of them is 0. Its arrays are NumPy's, in 64
-    bits; call it within `jax.enable_x64(True)` for errors below 1e-6.
+    With two factors the error is at most 2^−`accuracy`, and 0 where one of them is 0. Its arrays are NumPy's, in
+    float64; call it within `jax.enable_x64(True)` for errors below 1e-6.
     """
     check_count("factors", factors, 1)
     check_count("accuracy", accuracy, 1)

@@ -1,4 +1,4 @@
-"""Build ReLU networks from others: one after the other, or side by side. All arrays are NumPy's, in 64 bits."""
+"""Build ReLU networks from others: one after the other, or side by side. All arrays are NumPy's, in float64."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ clips once, and accepts the norm that cutting leaves. The paper's test errors on
 
 Use it to see how much a layer can amplify its input, and to limit that during training, for example every hundred
 steps. Layers for spectral normalization use the norm of the kernel reshaped to a matrix, which is neither equal to this
-norm nor a bound on it. Layers with stride, dilation or groups are not covered. In 32 bits small singular values are
+norm nor a bound on it. Layers with stride, dilation or groups are not covered. In float32 small singular values are
 inaccurate.
 """
 
@@ -89,7 +89,7 @@ def clip_conv_norm(
     - `dykstra`: whether the rounds are those of Dykstra's algorithm, which end at the nearest such kernel.
     - `enforce`: whether the result is scaled down at the end, so that the bound holds.
 
-    **Raises:** `InputError` as `conv_singular_values`, and for numbers out of range.
+    **Raises:** `InputError` as `conv_singular_values`, and for values out of range.
     """
     check_positive("bound", bound)
     check_count("rounds", rounds, 1)

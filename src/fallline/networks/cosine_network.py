@@ -32,7 +32,7 @@ Grid = Float[np.ndarray, "..."]
 
 
 class CosineNetwork(eqx.Module):
-    """x ↦ Σ_j a_j cos(w_jᵀx + b_j), with NumPy's arrays in 64 bits.
+    """x ↦ Σ_j a_j cos(w_jᵀx + b_j), with NumPy's arrays in float64.
 
     Call it within `jax.enable_x64(True)` for errors below 1e-5.
     """

@@ -24,7 +24,7 @@ Departures: the factors are in Leja's order and each partial product is scaled t
 rounding errors ruin the function from some 60 entries of W on. The paper's biases use the product of all ‖w‖₁, which is
 far larger than ‖P_j‖₁.
 
-It is a construction that teaches: the deep network is larger than the shallow one.
+It demonstrates a theorem: the deep network is larger than the shallow one.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ def shallow_to_cnn(model: Any, filter_length: int = 4, radius: float = 1.0) -> C
     - `filter_length`: entries of each filter, at least 3.
     - `radius`: B, the largest absolute value of an input.
 
-    It computes in 64 bits. **Raises:** `InputError` for another network, and where rounding errors are too large.
+    It computes in float64. **Raises:** `InputError` for another network, and where rounding errors are too large.
     """
     check_count("filter_length", filter_length, 3)
     check_positive("radius", radius)
@@ -121,7 +121,7 @@ def ridge_network(
     """Approximate a smooth function by random ReLU units, with outputs from least squares.
 
     **Arguments:** `fn` — from a vector of `dimension` entries, each within ±`radius`, to a number; `units` — m; `key` —
-    of `jax.random`, or a seed.
+    a JAX PRNG key or an integer seed.
 
     **Raises:** `InputError` for a function that fails or returns something else.
     """

@@ -5,7 +5,7 @@
 Integrals are sums over Gauss–Legendre nodes. They are exact up to rounding for smooth functions, also where f and r(0)
 are not 0 on the boundary; a discrete sine transform would be wrong there by the square of its mesh width.
 
-All arrays are NumPy's, in 64 bits.
+All arrays are NumPy's, in float64.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ def _along_each_axis(matrix: Float[np.ndarray, "m n"], values: Grid) -> Grid:
 
 
 def _call(name: str, fn: Callable[..., Any], *arrays: Grid) -> Grid:
-    """The user's function of arrays, NumPy's or JAX's, in 64 bits."""
+    """The user's function of arrays, NumPy's or JAX's, in float64."""
     shape = arrays[0].shape
     expected = "a function of arrays that returns one real number for each entry"
     try:

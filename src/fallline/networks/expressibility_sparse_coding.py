@@ -21,7 +21,7 @@ ISIT 2018 (arXiv 1708.03735). The theorems are recalled; the constructions are d
 Guarantee: the constructions are exact, and `exact_train` finds the global minimum. The gradient at the atoms vanishes
 as their dimension grows.
 
-Departures: none known. The networks have NumPy's arrays in 64 bits: call them within `jax.enable_x64(True)` for full
+Departures: none known. The networks have NumPy's arrays in float64: call them within `jax.enable_x64(True)` for full
 precision. `linear_pieces` and `exact_train` are for your own models and data; the rest teaches.
 """
 
@@ -143,7 +143,7 @@ def _increasing(name: str, given: Any) -> Float[np.ndarray, " n"]:
 
 
 class Criticality(NamedTuple):
-    """The mean norm of the gradients for the rows of the dictionary, and the share of signals whose support is found.
+    """The mean norm of the gradients for the rows of the dictionary, and the rate of support recovery.
 
     `gradient` is relative to how often an atom is used; `recovered` is NaN where no codes were given.
     """

@@ -1,4 +1,4 @@
-"""Land cover: label every pixel of an image from a few labeled ones, by a network that sees the image whole.
+"""FreeNet: hyperspectral image classification from a few labeled pixels, by a fully convolutional network.
 
 With scores s_p of the classes for each pixel p, from one pass of the network over the image, a step lowers
 
@@ -26,8 +26,7 @@ the passes, where pass t counts as t³ (O. Shamir and T. Zhang, 2013), in place 
 
 Labels of some pixels are left out of the training to measure the map. They are whole patches of touching labels,
 because a pixel beside a known one is no test. For a first look take a support vector machine on means over 5 × 5
-pixels, which needs some seconds; on a noisy synthetic scene it was better up to 20 labels a class. On Indian Pines,
-tested on other blocks than those with the labels, the network had 84% and 80% right, the machine 78% and 81%.
+pixels, which needs some seconds; on a noisy synthetic scene it was better up to 20 labels a class.
 """
 
 from __future__ import annotations
@@ -68,8 +67,8 @@ class LandCover(Result):
     """A map of classes, a `Result` whose `x` are the labels; a success if it is `useful`.
 
     `labels`: the class of each pixel, from 1 on; `probabilities`, of shape (height, width, classes); `names` of the
-    classes; `accuracy`: the share that is right of the `tested` labels, which were left out of the training (NaN if
-    there are none); `guessed`: the share that the most common class has of them; `status`: of the training.
+    classes; `accuracy`: the fraction that is right of the `tested` labels, which were left out of the training (NaN if
+    there are none); `guessed`: the fraction that the most common class has of them; `status`: of the training.
     """
 
     labels: Int[np.ndarray, "height width"]
@@ -104,7 +103,7 @@ class LandCover(Result):
 
     @property
     def shares(self) -> dict[str, float]:
-        """The share of the pixels that each class has."""
+        """The fraction of the pixels that each class has."""
         counts = np.bincount(self.labels.ravel(), minlength=len(self.names) + 1)[1:]
         return {name: float(count) / self.labels.size for name, count in zip(self.names, counts, strict=True)}
 
@@ -137,8 +136,8 @@ def freenet(
     - `names` of the classes, in their order.
     - `size`: how many labels of each class a step sees; `steps`: how many there are.
     - `width`: the channels of the network at full size; the paper has 96.
-    - `held_out`: the largest share of the labels of each class that is left out of the training to measure the map.
-    - `key`: a key of `jax.random`, or a seed.
+    - `held_out`: the largest fraction of the labels of each class that is left out of the training to measure the map.
+    - `key`: a JAX PRNG key or an integer seed.
 
     **Raises:** `InputError` for data and numbers that cannot be used, and for a class without labels, by its name.
     """

@@ -97,7 +97,7 @@ def global_gap(
     - `loss`: "squares" for (f − y)²/2; "hinge" or "logistic" for targets 1 and −1, or 1 and 0.
     - `patterns`: "all" asks for the proof; a number, for a search from so many units. By default there is a proof if
       there are at most 10,000 patterns.
-    - `key`: a key of `jax.random`, or a seed, for the search.
+    - `key`: a JAX PRNG key or an integer seed, for the search.
 
     **Raises:** `InputError` for other networks, and for "all" where there are more than 10,000: with their number.
     """
@@ -127,7 +127,7 @@ def find_gap(
     starts: int,
     rng: np.random.Generator,
 ) -> GlobalGap:
-    """The gap from all patterns, or from a search where these are None. It has to run in 64 bits."""
+    """The gap from all patterns, or from a search where these are None. It has to run in float64."""
     columns = network.columns(rows)
     value, _ = objective(network, rows, y, penalty, loss)
     nu = -np.asarray(slopes(loss, network(columns), y))

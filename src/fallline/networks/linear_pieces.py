@@ -42,7 +42,7 @@ def linear_pieces(model: Any, x0: Any, x1: Any) -> LinearPieces:
     **Arguments:** `model` — a network with ReLUs: an Equinox or Flax NNX model, or a list of `(weights, bias)`; `x0`,
     `x1` — two inputs of one shape.
 
-    It computes in 64 bits. **Raises:** `InputError` for networks with other activations.
+    It computes in float64. **Raises:** `InputError` for networks with other activations.
     """
     with jax.enable_x64(True):
         first, last = (np.asarray(inputs.as_floats(n, x, "an input of the model")) for n, x in (("x0", x0), ("x1", x1)))

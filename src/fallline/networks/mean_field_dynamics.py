@@ -62,7 +62,7 @@ _STARTS = 64  # of the search for a unit
 class UnitPotential:
     """What one more unit c max(wᵀx + b, 0) in the last hidden layer would do to the squared error on the data.
 
-    `gain`: the share of the error that it removes; `error`: the present one over the variance of `y`; `weights` w,
+    `gain`: the fraction of the error that it removes; `error`: the present one over the variance of `y`; `weights` w,
     `bias` b and `outgoing` c of that unit; `potentials`: of the units that are there. Where one is positive, the error
     falls as the unit gets weaker.
     """
@@ -90,7 +90,7 @@ def unit_potential(model: PyTree, X: Any, y: Any, *, key: Any = 0) -> UnitPotent
     - `model`: an Equinox or Flax NNX model that takes one example, or a list of `(weights, bias)` with ReLUs between.
     - `X`, `y`: examples and targets, one in each row; `y` has the shape of the outputs. On few examples a unit can
       also fit noise: try it on others.
-    - `key`: a key of `jax.random`, or a seed, for the starts of the search.
+    - `key`: a JAX PRNG key or an integer seed, for the initial points of the search.
 
     **Raises:** `InputError` for other networks, and for data that do not fit.
     """
@@ -172,9 +172,9 @@ def mean_field_sgd(
     - `units`: for each array the axis of its units, or -1, as `unit_axes` finds them. `Outgoing` axes are for outputs
       that are sums over the units; for a mean, weights have ordinary axes. Arrays without units get plain SGD.
     - `decay`: λ, and `temperature`: 1/β, both for the units only.
-    - `seed`: an integer or a key of `jax.random` for the noise.
+    - `seed`: an integer seed or a JAX PRNG key for the noise.
 
-    **Raises:** `InputError` for numbers out of range, and for parameters that do not fit `units`.
+    **Raises:** `InputError` for values out of range, and for parameters that do not fit `units`.
     """
     check_rate("learning_rate", learning_rate)
     check_axes(units)

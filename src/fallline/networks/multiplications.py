@@ -25,7 +25,7 @@ _NO_PRODUCT = ("embedding", "embedding_bag", "add", "cat", "expand", "__getitem_
 
 
 def _one_input(x: Any) -> Array:
-    """Tokens stay whole numbers."""
+    """Tokens stay integers."""
     if getattr(x, "size", 0) and np.issubdtype(getattr(x, "dtype", float), np.integer):
         return jnp.asarray(x)
     return jnp.asarray(inputs.as_floats("x", x, "one input"))

@@ -1,7 +1,7 @@
 """Birth–death dynamics: hidden units that hurt are removed during training, those that help are copied.
 
 Solves min E(θ₁, …, θₙ) for a wide layer whose units θᵢ = (cᵢ, yᵢ) enter the output as a sum, f(x) = Σ cᵢ φ(x, yᵢ). The
-potential Vᵢ is the slope of the loss as the share of unit i grows. After each step of the user's optimizer
+potential Vᵢ is the derivative of the loss as the fraction of unit i grows. After each step of the user's optimizer
 
     Vᵢ = n cᵢ ∂E/∂cᵢ,   Ṽᵢ = Vᵢ, or Vᵢ − mean V
     Ṽᵢ > 0: unit i is removed with probability 1 − exp(−ατ Ṽᵢ);   Ṽᵢ < 0: copied with probability 1 − exp(−ατ |Ṽᵢ|)
@@ -26,10 +26,10 @@ are fixed points. For finite n it fluctuates by the order of 1/√n.
 Departures: `rate` is relative to the largest mean of |V| so far, so that the units of the loss do not matter. The unit
 with the lowest V is never removed. The optimizer's moments move with each unit, and new units have none.
 
-Use it for wide layers whose training stalls. Copies cannot reach where no unit is: after a bad start only new units
-help. Gradients of small batches have noisy potentials, which remove good units late in the training: set `quench`.
-Where Adam does not stall it is faster alone: on handwritten digits, with 64 units and batches of 32, its loss after
-1000 steps was two thirds of that with births and deaths, and both ended at the same accuracy.
+Use it for wide layers whose training stalls. Copies cannot reach where no unit is: after a bad initial point only new
+units help. Gradients of small batches have noisy potentials, which remove good units late in the training: set
+`quench`. Where Adam does not stall it is faster alone: on handwritten digits, with 64 units and batches of 32, its loss
+after 1000 steps was two thirds of that with births and deaths, and both ended at the same accuracy.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ def birth_death(
     - `quench`: the number of the step from which on only the optimizer changes the units: about 3/4 of all.
     - `prior`: a function from a key to parameters whose units are new ones, such as the model's initializer. By default
       they are normal numbers as large as those of the units now.
-    - `seed`: an integer or a key of `jax.random`.
+    - `seed`: an integer seed or a JAX PRNG key.
 
     **Raises:** `InputError` for other arguments; in `init`, for parameters that do not fit `units`.
     """

@@ -44,10 +44,10 @@ _MOST = 4096  # units of a layer whose bounds are computed: their number squared
 class RobustAccuracy:
     """Which share of the examples a model has right if inputs may change.
 
-    **Fields:** `radii`; `clean` — the share without changes; `attacked` — for each radius the share that no attack has
-    broken; `proved` — that for which no change within the radius can; `unseen` — the share of `attacked` that is not
-    proved and where the scores are constant around the input, so that the attack was blind; `reason` — why nothing is
-    proved, or "".
+    **Fields:** `radii`; `clean` — the fraction without changes; `attacked` — for each radius the fraction that no
+    attack has broken; `proved` — that for which no change within the radius can; `unseen` — the fraction of `attacked`
+    that is not proved and where the scores are constant around the input, so that the attack was blind; `reason` — why
+    nothing is proved, or "".
     """
 
     radii: Float[np.ndarray, " radii"]
@@ -96,10 +96,10 @@ def robust_accuracy(
     - `box`: the least and the largest allowed input, such as `(0, 1)` for pixels.
     - `source`: another such model, whose loss is raised in place of this one's: do its attacks transfer?
     - `prove`: False leaves the bounds out. They take as many passes as the model has units, for each input and radius.
-    - `key`: a key of `jax.random`, or a seed.
+    - `key`: a JAX PRNG key or an integer seed.
 
     **Raises:** `InputError` for a model that fails or returns something else, for inputs outside of the box, and for
-    numbers out of range.
+    values out of range.
     """
     check_count("steps", steps, 1)
     check_count("restarts", restarts, 0)

@@ -1,11 +1,12 @@
-"""Train a network that small changes of its inputs cannot fool, and see how far that went.
+"""Adversarial training by projected gradient descent, with empirical and certified robust accuracy.
 
 Training minimizes the loss at the worst inputs nearby, and the attack that looks for them is a short ascent:
 
     min_θ E ρ(θ; x, y),   ρ = max_{‖δ‖_p ≤ ε} L(θ, x + δ, y),   ∇_θ ρ = ∇_θ L(θ, x + δ*, y)
 
-Afterwards two numbers enclose the share of inputs that stay right within ε: no attack has broken more of them, and for
-so many linear bounds prove f_y − f_j > 0 for all other classes j, in the whole ball.
+Two numbers then enclose the robust accuracy at radius ε: the accuracy under attack from above, and from below the
+certified accuracy, the fraction of inputs for which linear bounds prove f_y − f_j > 0 for all other classes j, in the
+whole ball.
 
 | paper       | here                                |
 |-------------|-------------------------------------|
@@ -19,14 +20,14 @@ Adversarial Attacks*, ICLR 2018 (arXiv 1706.06083), Sections 2 and 3; the margin
 bounds are CROWN's (arXiv 1811.00866).
 
 Guarantee: with the worst inputs themselves the gradient is that of ρ (Danskin). What an ascent finds may be less bad,
-so that accuracy after attacks is an upper bound. What is proved holds, up to rounding errors.
+so that accuracy after attacks is an upper bound. The certified accuracy is a lower bound, up to rounding errors.
 
 Departures: the steps of the attack become shorter, in place of a constant length, and the worst point on its way
 counts, not the last. So more steps never raise the accuracy. Attacks from another network try all their points.
 
 Use it where inputs can be chosen by somebody else, or measured with errors of known size. It costs accuracy on clean
-inputs, and `steps` + 2 times the time of plain training. Much is proved for networks that were trained in this way,
-and little for others.
+inputs, and `steps` + 2 times the time of plain training. The certified accuracy is high for adversarially trained
+networks, and low for others.
 """
 
 from __future__ import annotations
@@ -73,11 +74,11 @@ def adversarial(
       the inputs are the first floating tensor, and of a mean the worst batch on the way counts, not each row's worst.
     - `radius`: ε, by how much inputs may change in the norm `p`, 2 or infinity; `steps`: of the attack, each of which
       costs a gradient. One step is the fast gradient sign method.
-    - `box`: the least and the largest allowed input. Inputs outside are refused, or have the loss NaN inside `jit`.
+    - `box`: the least and the largest allowed input. Inputs outside are rejected, or have the loss NaN inside `jit`.
     - `key`: of `jax.random`, for attacks that start at random points, not at the inputs. Each step of the training
       needs another one: call `adversarial` in the function for the step, where `radius` may grow too.
 
-    **Raises:** `InputError` for numbers out of range.
+    **Raises:** `InputError` for values out of range.
     """
     if not callable(loss):
         raise InputError("loss", repr(loss), "a function loss(model, x, y)")

@@ -25,7 +25,7 @@ def stratified_masks(labels: Any, size: int = 10, *, key: Any = 0) -> Bool[np.nd
 
     For a training loop of your own: `for mask in stratified_masks(labels, 10, key=epoch): …`, with `masked_loss`.
 
-    **Arguments:** `labels`: whole numbers of any shape, 0 where the class is not known; `key`: of `jax.random`, or a
+    **Arguments:** `labels`: integers of any shape, 0 where the class is not known; `key`: a JAX PRNG key or an integer
     seed.
 
     **Raises:** `InputError` for other labels, and for a class without any.
@@ -59,7 +59,7 @@ def masked_loss(scores: Any, labels: Any, mask: Any = None) -> Float[Array, ""]:
 
 
 def left_out(labels: Int[np.ndarray, "height width"], share: float, draw: np.random.Generator) -> Any:
-    """Patches of touching labels, drawn at random, with at most this share of the labels of each class."""
+    """Patches of touching labels, drawn at random, with at most this fraction of the labels of each class."""
     from scipy import ndimage
 
     found = np.zeros(labels.shape, bool)
@@ -85,12 +85,12 @@ def epoch(labels: Int[np.ndarray, ...], size: int, draw: np.random.Generator) ->
 
 
 def generator(key: Any) -> np.random.Generator:
-    """NumPy's generator, seeded by a key of `jax.random` or a seed."""
+    """NumPy's generator, seeded by a JAX PRNG key or an integer seed."""
     return np.random.default_rng(np.asarray(jax.random.key_data(check_key(key, "the training"))).tolist())
 
 
 def _whole(labels: Any) -> Int[np.ndarray, ...]:
-    """Labels as whole numbers; files often have them as floating ones."""
+    """Labels as integers; files often have them as floating ones."""
     try:
         given = np.asarray(labels)
         found = given.astype(np.int32) if given.dtype.kind in "iuf" and np.all(np.abs(given) < 2**31) else None

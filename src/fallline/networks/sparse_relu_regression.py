@@ -124,10 +124,10 @@ class SparseRegression(Result):
     """A fitted sparse network, a `Result` whose `x` is the model; a success if its held-out error is below the mean's.
 
     `model`: in the units of the data; `nonzeros`: how many of the `weights`, biases among them, the training has left
-    (the change of units makes some biases of the first layer nonzero again); `bound`: F, the largest |y|;
-    `error`: the mean squared error on the fifth of the examples that was held out, relative to the variance there;
-    `tried`: for each number of nonzero weights the least such error. These errors are too small if the start was
-    trained on the same examples.
+    (the change of units makes some biases of the first layer nonzero again); `bound`: F, the largest |y|; `error`: the
+    mean squared error on the fifth of the examples that was held out, relative to the variance there; `tried`: for each
+    number of nonzero weights the least such error. These errors are too small if `start` was trained on the same
+    examples.
     """
 
     model: Any
@@ -179,7 +179,7 @@ def sparse_relu(
       times its nonzero weights are tried. The time grows with the square of that width.
     - `nonzeros`: s. By default 100, 30, 10 and 5% of the weights are tried on a fifth of the examples.
     - `starts`: trainings for each s, from different weights; `steps` of each.
-    - `key`: a key of `jax.random`, or a seed.
+    - `key`: a JAX PRNG key or an integer seed.
 
     **Raises:** `InputError` for data that do not fit or whose differences are lost in JAX's precision, for a network of
     another form, and for networks too large for the memory.
@@ -246,7 +246,7 @@ def sparse_relu(
 
 
 def _check_resolved(name: str, columns: np.ndarray) -> None:
-    """Refuse columns that a network in the units of the data cannot work with."""
+    """Reject columns that a network in the units of the data cannot work with."""
     limits = np.finfo(jax.dtypes.canonicalize_dtype(float))
     most = float(limits.max) ** 0.9 if limits.bits == 32 else 1e150  # squares are taken in 64 bits
     sizes, spans = np.abs(columns).max(0), np.ptp(columns, axis=0)

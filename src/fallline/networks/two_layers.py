@@ -26,7 +26,7 @@ _EXPECTED = "one hidden layer of ReLUs and one output"
 
 @dataclasses.dataclass(frozen=True)
 class TwoLayers:
-    """f(x) = Σ_j a_j max(u_jᵀx, 0) + c in 64 bits.
+    """f(x) = Σ_j a_j max(u_jᵀx, 0) + c in float64.
 
     `units`: the u_j, whose last entries are the biases if there are any; `outputs`: the a_j; `offset`: c; `biased`:
     whether there are biases, and whether there is a c.
@@ -60,7 +60,7 @@ class TwoLayers:
 
 
 def check_patterns(patterns: Any) -> None:
-    """Refuse anything but "auto", "all" and a number."""
+    """Reject anything but "auto", "all" and a number."""
     if isinstance(patterns, str):
         check_choice("patterns", patterns, ("auto", "all"))
     else:
@@ -68,7 +68,7 @@ def check_patterns(patterns: Any) -> None:
 
 
 def as_examples(x: Any, y: Any, loss: str) -> tuple[np.ndarray, np.ndarray]:
-    """Inputs and targets in 64 bits. It has to run where JAX is set to 64 bits.
+    """Inputs and targets in float64. It has to run where JAX is set to 64 bits.
 
     **Raises:** `InputError` for arrays that do not fit together, and for targets that the loss does not take.
     """
@@ -133,7 +133,7 @@ def _ranges(network: DenseNetwork, rows: Array, radius: Any) -> tuple[Array, Arr
 def objective(
     network: TwoLayers, rows: np.ndarray, y: np.ndarray, penalty: float, loss: str, radius: float = 0
 ) -> tuple[float, float]:
-    """Σ ℓ + β/2 times the squares of all weights, and the share of the targets that is explained.
+    """Σ ℓ + β/2 times the squares of all weights, and the fraction of the targets that is explained.
 
     With a radius both are bounds on the worst that inputs can do whose entries change by at most so much.
     """

@@ -46,8 +46,8 @@ def best_unit(
     """The best unit on the paths of ascents on the sphere. `merits` gives each of m units a number from 0 on.
 
     Where the inputs are small, far from 0 or correlated, nearly all units are on for the same examples, and an ascent
-    steps over the others. So each start is used twice: as it is, and in coordinates in which the inputs are white,
-    with its kink moved to an example.
+    steps over the others. So each initial point is used twice: as it is, and in coordinates in which the inputs are
+    white, with its kink moved to an example.
     """
     back = _whitening(inputs)
     examples = _directed(inputs[np.linspace(0, len(inputs) - 1, len(starts)).astype(int)] @ back.T)

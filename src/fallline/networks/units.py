@@ -28,7 +28,7 @@ __all__ = ["Outgoing", "axes_like", "check_axes", "count_units", "take_units", "
 class Outgoing(int):
     """The axis of the units in the weights by which the next layer reads them.
 
-    **Raises:** `InputError` for anything but a whole number of at least 0.
+    **Raises:** `InputError` for anything but an integer of at least 0.
     """
 
     def __new__(cls, axis: int) -> Outgoing:
@@ -103,7 +103,7 @@ def _axes(first: Bool[np.ndarray, ...], last: Bool[np.ndarray, ...], n: int) -> 
 
 
 def check_axes(axes: PyTree) -> None:
-    """Refuse what is not a pytree of axes."""
+    """Reject what is not a pytree of axes."""
     leaves = jax.tree.leaves(axes)
     if not leaves or not all(isinstance(a, int) and not isinstance(a, bool) and a >= -1 for a in leaves):
         raise InputError("units", repr(axes), "a whole number for each array: an axis, or -1; see unit_axes")

@@ -1,4 +1,4 @@
-"""Online learning: a loss arrives each round, after the point for it was chosen."""
+"""Online learning: low regret on a stream of losses."""
 
 from .learner import Learner, Rounds
 from .optimistic_omd import OptimisticOMD, optimistic_omd

@@ -63,7 +63,7 @@ def phase_diagram(
     **Arguments:**
     - `trial`: traceable; returns whether it succeeded.
     - `first`, `second`: the numbers along the axes, ascending. `seeds`: trials in each cell.
-    - `key`: a key of `jax.random`, or a seed.
+    - `key`: a JAX PRNG key or an integer seed.
     - `labels`: names of the axes.
     - `progress`: a bar on stderr; `"auto"` shows it in a terminal after a second.
 

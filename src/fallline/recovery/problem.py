@@ -173,7 +173,7 @@ class Recovery(Problem):
 
 
 def check_problem(problem: Any) -> None:
-    """Refuse anything but a recovery problem."""
+    """Reject anything but a recovery problem."""
     if not isinstance(problem, Recovery):
         raise InputError("problem", type(problem).__name__, "a Recovery problem")
 

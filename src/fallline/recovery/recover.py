@@ -55,15 +55,15 @@ def recover(
     key: Array | int = 0,
     **options: Unpack[RecordOptions],
 ) -> Recovered:
-    """Recover a signal from its measurements: choose a start, then call `minimize`.
+    """Recover a signal from its measurements: choose an initial point, then call `minimize`.
 
     **Arguments:**
     - `op`, `y`, `structure`, `loss`: see `Recovery`.
     - `prior`: any denoiser, for linear measurements of a real signal. The run is then that of `plug_and_play`, which
       has further settings; of the other arguments here it takes `noise` and `steps`.
-    - `init`: a start by name (`"optimal"`, `"truncated"`, `"spectral"`, …, of `STARTS`, for intensities;
-      `"spectral"`, `"signs"` for low rank; `"random"`), a function `(problem, key) -> x0`, or a point.
-      `"auto"` is `"optimal"` for intensities, `"spectral"` for low rank, else `"random"`.
+    - `init`: an initial point by name (`"optimal"`, `"truncated"`, `"spectral"`, …, of `STARTS`, for intensities;
+      `"spectral"`, `"signs"` for low rank; `"random"`), a function `(problem, key) -> x0`, or a point. `"auto"` is
+      `"optimal"` for intensities, `"spectral"` for low rank, else `"random"`.
     - `solver`: any solver; by default gradient descent with the step size of the loss's paper. Step sizes do not depend
       on the units of the data. With the default solver, start and rule, a real matrix with uneven or correlated
       columns is made orthogonal first; `x` is in the units that were given, history and state are not.
@@ -72,7 +72,7 @@ def recover(
       relative to that of the mean of the data, for a matrix of the means of its columns.
     - `stop`: a stopping rule; `"auto"` stops at a gradient norm of 1e-8 times the size of the signal (1e-6 in float32,
       because of rounding).
-    - `key`: for the start and for random solvers.
+    - `key`: for the initial point and for random solvers.
     - `options`: other options of `minimize`: `record`, `callback`, `checkpoint`, …
 
     **Returns:** the `Solution` of `minimize` with the field `misfit`. Its `value` is the loss divided by gain and unit,
@@ -143,8 +143,8 @@ def _rule_of_format_1(checkpoint: Any) -> StoppingRule | None:
 def begin(problem: Recovery, init: Any, key: Array) -> PyTree:
     """The starting point from `init`: a name, a function or a point.
 
-    It uses a new key derived from `key`. If the operator was drawn with the same `key`, the start would otherwise equal
-    one of its rows.
+    It uses a new key derived from `key`. If the operator was drawn with the same `key`, the initial point would
+    otherwise equal one of its rows.
     """
     key = jax.random.fold_in(key, _START)
     if isinstance(init, str):

@@ -1,13 +1,12 @@
 """Starting points: leading eigenvectors of weighted covariances of the measurements, or random points.
 
-A start is a function `(problem, key) -> x0`. Those for intensities compute the leading eigenvector of
+An initial point is a function `(problem, key) -> x0`. Those for intensities compute the leading eigenvector of
 
     v ↦ A*(w ⊙ A v)
 
 by Lanczos' method, without a matrix, and scale it to the norm √(Σy / gain). For masks of unequal size the operator is
-normalized: with D = diag(A*A) / gain the start is D^{−1/2} times the eigenvector of D^{−1/2} A*(w ⊙ A D^{−1/2} v).
-The starts differ in the weights w
-(n coordinates, m measurements, ȳ = y / mean(y), ρᵢ = √(n)/‖aᵢ‖):
+normalized: with D = diag(A*A) / gain the initial point is D^{−1/2} times the eigenvector of D^{−1/2} A*(w ⊙ A D^{−1/2}
+v). The initial points differ in the weights w (n coordinates, m measurements, ȳ = y / mean(y), ρᵢ = √(n)/‖aᵢ‖):
 
 | start                     | w                                                       |
 |---------------------------|---------------------------------------------------------|
@@ -95,7 +94,7 @@ STARTS: dict[str, Weights] = {
 
 
 def start(name: str, *, alpha: float = 3.0, real: bool | None = None, steps: int = _LANCZOS_STEPS) -> Start:
-    """A start for intensities, one of `STARTS`.
+    """An initial point for intensities, one of `STARTS`.
 
     **Arguments:** `alpha` — α of the truncated start; `real` — whether the signal is real: by default if the operator
     is; `steps` — Lanczos steps, each with one product with A and one with A*.
@@ -188,7 +187,7 @@ def _low_rank(problem: Recovery, v: Array, key: Array) -> PyTree:
 
 
 def random(scale: float = 1.0, *, ratio: float = 1.0, real: bool | None = None) -> Start:
-    """A start with independent normal entries.
+    """An initial point with independent normal entries.
 
     The norm of a vector is on average `scale` times the signal's norm, as estimated from the data. Each column of a
     factor has `scale` times the estimated √σ₁; with two factors, the right one has `ratio` times that.

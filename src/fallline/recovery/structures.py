@@ -161,7 +161,7 @@ class TwoFactors(_LowRank):
     """A matrix L Rᵀ of at most this rank; the point is `Factors(L, R)`.
 
     **Arguments:** `balance` — λ ≥ 0 of the penalty (λ/8) ‖LᵀL − RᵀR‖², which keeps the factors at the same size. With 0
-    their sizes depend on the start.
+    their sizes depend on the initial point.
     """
 
     balance: Any

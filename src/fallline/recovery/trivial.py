@@ -23,8 +23,8 @@ _FEWEST = 4  # entries, from which on a column has a variation of its own
 class BesideMean(NamedTuple):
     """`baseline`: the misfit of the mean, relative to the data; `share`: the answer's misfit over that of the mean.
 
-    Of a matrix the share is at least that of its median column, so that large columns do not hide the others; and
-    it is at least that without a few huge data. Data that do not vary are compared with 0.
+    Of a matrix the fraction is at least that of its median column, so that large columns do not hide the others; and it
+    is at least that without a few huge data. Data that do not vary are compared with 0.
     """
 
     baseline: Float[Array, ""]

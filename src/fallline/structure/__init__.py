@@ -1,4 +1,4 @@
-"""Structure: which variables of a table help to predict which, as a graph without cycles."""
+"""Structure learning: fit a directed acyclic graph (DAG) to the columns of a table."""
 
 from .cycles import Acyclicity, Repaired, acyclicity, kkt_residual, repair
 from .graph import Graph, OrderFit

@@ -6,13 +6,13 @@ W_ij ≠ 0 is the edge i → j. With A = |W|,
     "poly"     h = tr (I + A/d)^d − d      ∇h = ((I + A/d)^{d−1})ᵀ
     "logdet"   h = −log det(I − A)         ∇h = (I − A)^{−T},   for matrices whose spectral radius is below 1
 
-h ≥ 0, with h = 0 only for graphs without cycles; and ∇h_ij > 0 only if a path leads from j to i, so that i → j would
-close a cycle. A point W without cycles meets the KKT conditions of min Q(W), h(W) = 0, where ∂Q/∂W_ij = 0 for all edges
-that would close none.
+h ≥ 0, with h = 0 only for DAGs; and ∇h_ij > 0 only if a path leads from j to i, so that i → j would close a cycle. A
+point W without cycles meets the KKT conditions of min Q(W), h(W) = 0, where ∂Q/∂W_ij = 0 for all edges that would close
+none.
 
 Sources: X. Zheng, B. Aragam, P. Ravikumar and E. P. Xing, *DAGs with NO TEARS* (NeurIPS 2018); Y. Yu, J. Chen, T. Gao
 and M. Yu, *DAG-GNN* (ICML 2019); K. Bello, B. Aragam and P. Ravikumar, *DAGMA* (NeurIPS 2022). They have W² in place of
-|W|, whose gradient is 0 at every graph without cycles.
+|W|, whose gradient is 0 at every DAG.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Acyclicity(NamedTuple):
 
 
 class Repaired(NamedTuple):
-    """A graph without cycles, an order in which its edges lead forward, and the largest weight that was left out."""
+    """A DAG, an order in which its edges lead forward, and the largest weight that was left out."""
 
     weights: Float[np.ndarray, "d d"]
     order: Int[np.ndarray, " d"]
@@ -113,7 +113,7 @@ def repair(weights: Any) -> Repaired:
 
 
 def kkt_residual(weights: Any, gradient: Any) -> float:
-    """How far a graph without cycles is from the KKT conditions: max |∂Q/∂W_ij| over edges that would close no cycle.
+    """How far a DAG is from the KKT conditions: max |∂Q/∂W_ij| over edges that would close no cycle.
 
     **Arguments:** `weights`: W, of shape (d, d); `gradient`: ∂Q/∂W there, such as −Xᵀ(X − XW)/n.
 
@@ -149,7 +149,7 @@ def forward_order(links: Bool[np.ndarray, "d d"]) -> Int[np.ndarray, " d"] | Non
 
 
 def as_weights(argument: str, weights: Any) -> Float[np.ndarray, "d d"]:
-    """A square matrix in 64 bits."""
+    """A square matrix in float64."""
     expected = "a matrix of real numbers of shape (d, d)"
     try:
         found = np.asarray(weights)

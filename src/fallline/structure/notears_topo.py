@@ -1,18 +1,18 @@
-"""TOPO: learn a graph without cycles from a table, by moving variables in an order.
+"""TOPO: DAG structure learning by swaps in a topological order.
 
 Solves
 
-    min Q(W)   over graphs W without cycles,   Q(W) = (1/2n) ‖X − XW‖²  or another score (`scores`)
+    min Q(W)   over DAGs W,   Q(W) = (1/2n) ‖X − XW‖²  or another score (`scores`)
 
-where W_ij ≠ 0 is the edge i → j. Every graph without cycles has an order π of the variables in which all edges lead
-forward, and for a fixed order the best W is found by one regression for each variable. So the search is over orders:
+where W_ij ≠ 0 is the edge i → j. Every DAG has a topological order π of the variables in which all edges lead forward,
+and for a fixed order the best W is found by one regression for each variable. So the search is over orders:
 
     from a random order: each variable moves to its best place, until none moves,
         or the order by variance, if that is better
     loop:  W = argmin Q with edges forward in π
            of the pairs with i behind j, those with the smallest ∇h(|W|)_ij: exchange i and j where that lowers Q
            (several at once, if their intervals do not overlap)
-    where nothing helps: look once at more pairs; then allow the edge with the steepest slope, if it closes no cycle
+    where nothing helps: look once at more pairs; then allow the edge with the largest gradient, if it closes no cycle
 
 ∇h_ij measures the paths from j to i, which i → j would close to cycles (`cycles`).
 
@@ -78,11 +78,11 @@ def notears_topo(
     searches: int = 1,
     key: Any = 0,
 ) -> Graph:
-    """Learn from a table which variables help to predict which, as a graph without cycles (Deng et al. 2023).
+    """Learn a directed acyclic graph (DAG) from the columns of a table (Deng et al. 2023).
 
     **Arguments:**
     - `X`: the table, of shape (n, d), a column for each variable. A data frame keeps its names.
-    - `score`: "linear"; "lasso"; "logistic", for a table of bits; "networks", for relations of any form, which takes
+    - `score`: "linear"; "lasso"; "logistic", for binary data; "networks", for relations of any form, which takes
       minutes from 20 variables on.
     - `penalty`: λ of the lasso, in units of the least variance of a column.
     - `threshold`: smaller weights are left out of the graph; 0.3 by default, 0.5 for networks.
@@ -91,7 +91,7 @@ def notears_topo(
     - `moves`: "swap", "after" or "before"; `acyclicity`: "logdet", "exp" or "poly"; see the module.
     - `small`, `large`: how many pairs are tried at each step, and once at the end; by default up to 100 and 400.
     - `searches`: how often the large number is tried.
-    - `key`: a key of `jax.random` or a seed, for the random order.
+    - `key`: a JAX PRNG key or an integer seed, for the random order.
 
     **Returns:** a `Graph`: `weights`, `edges`, `unevenness`. All is computed in float64 on the host.
 
@@ -230,7 +230,7 @@ def _search(
 
 
 def _steepest_edge(score: OrderLoss | Fits, order: Order, loss: float) -> Order | None:
-    """An order that also allows the edge of the steepest slope among those that close no cycle; None at a KKT point."""
+    """An order that also allows the edge of largest gradient among those that close no cycle; None at a KKT point."""
     links = score.weights(order) != 0
     slopes = np.where(open_edges(links, order), score.slopes(order), 0)
     links[np.unravel_index(np.argmax(slopes), slopes.shape)] |= np.max(slopes) > 0

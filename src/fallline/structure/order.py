@@ -13,7 +13,7 @@ solved in order to compare orders:
   ½ (Σ_k R_kk² + r_p − Σ_{k≥p} z_k² R_kk² / r_k) with r_p = S_jj − Σ_{k<p} z_k². This gives all places at once. z comes
   with the factor: it is its last column where j is the last variable.
 
-Guarantee: the sums are those of the regressions, but for rounding. Everything is computed by NumPy in 64 bits.
+Guarantee: the sums are those of the regressions, but for rounding. Everything is computed by NumPy in float64.
 """
 
 from __future__ import annotations

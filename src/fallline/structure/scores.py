@@ -137,7 +137,7 @@ def lasso(gram: Float[np.ndarray, "k k"], aim: Float[np.ndarray, " k"], penalty:
     """The minimum of ½ wᵀGw − wᵀa + λ Σ |w|.
 
     The weights that are not 0 move to the minimum for their signs; one that would change its sign stops at 0. Then the
-    weight with the steepest slope joins them, until no slope is above λ.
+    weight with the largest gradient joins them, until no slope is above λ.
     """
     gram = gram + np.diag(1e-12 * np.diagonal(gram))  # there may be fewer rows than columns
     w, signs = np.zeros(len(aim)), np.zeros(len(aim))

@@ -1,4 +1,4 @@
-"""Optimal transport: match two clouds of points, or two distributions."""
+"""Optimal transport: match two point clouds, or two distributions."""
 
 from .cost import Cost, costs
 from .expert_router import expert_router

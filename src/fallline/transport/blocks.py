@@ -64,7 +64,7 @@ def top(scores: Float[Array, "n m"], k: int) -> tuple[Float[Array, "n k"], Int[A
 
 
 def _by_groups(scores: Float[Array, "n m"], k: int) -> tuple[Array, Array]:
-    """The same in 32 bits. The k largest are in the k groups with the largest maxima, so that others are left out."""
+    """The same in float32. The k largest are in the k groups with the largest maxima, so that others are left out."""
     m = scores.shape[1]
     size = math.isqrt(m // k)
     if size < 2:

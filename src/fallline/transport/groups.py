@@ -111,7 +111,7 @@ def refined(
 
 
 def _single(tree: Any) -> Any:
-    """The numbers in 32 bits, in which a pass takes half the time."""
+    """The numbers in float32, in which a pass takes half the time."""
     return jax.tree.map(lambda a: a.astype(jnp.float32) if a.dtype == jnp.float64 else a, tree)
 
 

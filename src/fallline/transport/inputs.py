@@ -1,4 +1,4 @@
-"""What the methods of this room are given: costs in one of two forms, weights, and numbers."""
+"""What the methods of this subpackage are given: costs in one of two forms, weights, and numbers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The loss that a map between clouds of points is trained on: how far it misses the targets, and its Monge gap."""
+"""The loss that a map between point clouds is trained on: how far it misses the targets, and its Monge gap."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _WIDTHS = 0.1, 1.0, 10.0  # squares of the widths of the kernels of "mmd"
 
 
 def entropic_gap(x: Float[Array, "n d"], moved: Float[Array, "n d"], function: Pair, epsilon: Any) -> Float[Array, ""]:
-    """M(T) for ε as a share of the mean cost."""
+    """M(T) for ε as a fraction of the mean cost."""
     direct, among = _sides(x, moved, function)
     n, m = among.shape
     zeros, still = jnp.zeros(m, x.dtype), jax.lax.stop_gradient(among)
@@ -113,7 +113,7 @@ class MapFitting(Problem):
 
 
 def _distance(x: Float[Array, "n d"], y: Float[Array, "n d"], fit: str) -> Float[Array, ""]:
-    """How far two samples are from the same law, up to a term of `y` alone."""
+    """How far two samples are from the same distribution, up to a term of `y` alone."""
 
     def near(x: Array, y: Array) -> Array:
         squares = jnp.sum((x[:, None] - y) ** 2, axis=2)

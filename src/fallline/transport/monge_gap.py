@@ -1,26 +1,26 @@
-"""The Monge gap: learn a map that moves one cloud of points onto another at the least cost, for any cost.
+"""The Monge gap: learn a map that moves one point cloud onto another at the least cost, for any cost.
 
 The gap of a map T says how much more it costs than the best way to bring the points x_i to the same places T(x_j):
 
     M(T) = (1/n) Σ_i c(x_i, T(x_i)) − W_ε,   W_ε = min_P Σ_ij P_ij c(x_i, T(x_j)) + ε Σ P_ij log P_ij
 
-It is at least 0, and for ε = 0 it is 0 exactly for the best maps between x and T(x). A network is trained by Adam on
+It is at least 0, and for ε = 0 it is 0 exactly for the optimal maps between x and T(x). A network is trained by Adam on
 
     Δ(T(x), y) + λ M(T)
 
-for batches of points, where Δ says how far the moved points are from being spread like the targets.
+for batches of points, where Δ says how far the moved points are from being distributed like the targets.
 
 | paper           | here                                                       |
 |-----------------|------------------------------------------------------------|
 | λ               | `strength`                                                 |
-| ε               | `epsilon`, a share of the mean cost                        |
+| ε               | `epsilon`, a fraction of the mean cost                        |
 | Δ               | `fit`: "sinkhorn" (divergence), "energy" or "mmd"          |
 | x − ∇h*(F(x))   | `form="structured"`, for the cost h(x − y)                 |
 
 Source: T. Uscidda and M. Cuturi, *The Monge Gap: A Regularizer to Learn All Transport Maps*, ICML 2023 (arXiv
 2302.04953), the definition of the gap, its estimator, and the two forms of maps.
 
-Guarantee: if Δ and the gap at ε = 0 are both 0, T is a best map from x to y. For training there is none.
+Guarantee: if Δ and the gap at ε = 0 are both 0, T is an optimal map from x to y. For training there is none.
 
 Departures: Δ and M are in units of the spread of the points, so that λ does not depend on the user's. For the squared
 distance, M is computed for centered clouds, which does not change it, but its ε. The term of the divergence that does
@@ -71,13 +71,13 @@ _FITTED, _CHANCE = 0.03, 3.0  # the misfit of a success is at most the first, pl
 
 
 def gap(x: Any, moved: Any, *, cost: Any = 2, epsilon: float = 0.01, exact: bool = False) -> Float[Array, ""]:
-    """How much more a map costs than the best one between the same points: its Monge gap (Uscidda and Cuturi 2023).
+    """How much more a map costs than the optimal one between the same points: its Monge gap (Uscidda and Cuturi 2023).
 
     **Arguments:**
     - `x`, `moved`: points and where the map brings them, both of shape (n, d).
     - `cost`: p, for the distance to the power p; "sphere", for the angle between points of length 1; or a function of
       two points.
-    - `epsilon`: ε, as a share of the mean cost between all points; the gap is then too large by up to ε log n² .
+    - `epsilon`: ε, as a fraction of the mean cost between all points; the gap is then too large by up to ε log n² .
     - `exact`: whether ε is 0. This takes n³ steps, and cannot be used inside `jit`.
 
     Without `exact` it can be used inside `jit`, `vmap` and derivatives, as a part of any loss.
@@ -140,9 +140,9 @@ def monge_gap(
     - `form`: "structured", T(x) = x − ∇h*(F(x)), for a power of the distance above 1, where it is the default;
       "residual", x + F(x), the default for other costs; or "free", F(x).
     - `fit`: how the moved points are compared with the targets: "sinkhorn", "energy" or "mmd".
-    - `epsilon`: ε of the gap, as a share of the mean cost.
+    - `epsilon`: ε of the gap, as a fraction of the mean cost.
     - `width`, `hidden`: of the network's layers, and their number.
-    - `batch_size`, `learning_rate`, `steps`: of Adam; `key`: for all that is random.
+    - `batch_size`, `learning_rate`, `steps`: of Adam; `key`: the PRNG key or seed for all random choices.
     - `standardize`: for a power of the distance, whether it counts each coordinate in its standard deviation. The map
       takes and gives points in their units. Without it there is a warning where one coordinate hides another.
 

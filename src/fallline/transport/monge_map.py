@@ -1,4 +1,4 @@
-"""Maps between clouds of points that a network gives, and the costs that they are judged by."""
+"""Maps between point clouds that a network gives, and the costs that they are judged by."""
 
 from __future__ import annotations
 
@@ -128,13 +128,15 @@ def _length(z: Array) -> Array:
 
 
 class MongeMap(eqx.Module, Result):
-    """A map T that was learned from two clouds of points: `T(x)` moves any others.
+    """A map T that was learned from two point clouds: `T(x)` moves any others.
 
     **Fields:**
-    - `misfit`: how far the moved points are from being spread like the targets, from 0 to 1: D/(D + 2s), for their
-      energy distance D and the mean distance s of two targets. Two samples of n points of the same law have about 1/n.
+    - `misfit`: how far the moved points are from being distributed like the targets, from 0 to 1: D/(D + 2s), for their
+      energy distance D and the mean distance s of two targets. Two samples of n points of the same distribution have
+      about 1/n.
     - `cost`: the mean cost of c(x, T(x)).
-    - `excess`: the share of it that another map between the same points would save: the exact Monge gap over the cost.
+    - `excess`: the fraction of it that another map between the same points would save: the exact Monge gap over the
+      cost.
 
     All three are measured on points that were left out of the training, if there are at least 100 of each cloud.
 

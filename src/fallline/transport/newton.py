@@ -139,7 +139,7 @@ def _largest(entries: Float[Array, "n k"], a: Array, size: int, more: Array, kep
 
 
 def factored(gram: Float[Array, "m m"], root: Float[Array, " m"]) -> Callable[[Array], Array]:
-    """Multiplication by the inverse of the system, from a Cholesky factor in 32 bits.
+    """Multiplication by the inverse of the system, from a Cholesky factor in float32.
 
     `root` are the roots of the sums of the columns, and `gram` is Pᵀ diag(a)⁻¹ P divided by them on both sides.
     """

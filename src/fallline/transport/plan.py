@@ -133,7 +133,7 @@ class Plan(eqx.Module, Result):
 
     @property
     def marginal_error(self) -> Float[Array, ""]:
-        """How far the sums of rows and columns are from `a` and `b`, as a share of all that is moved."""
+        """How far the sums of rows and columns are from `a` and `b`, as a fraction of all that is moved."""
         rows, columns = self.kernel.sums(self.u, self.v)
         return (jnp.sum(jnp.abs(rows - self.a)) + jnp.sum(jnp.abs(columns - self.b))) / jnp.sum(self.a)
 

@@ -22,12 +22,12 @@ Guarantee: f never falls at fixed η. With a unique solution of the problem with
 matter after enough updates, so that a Newton step costs as much as one of Sinkhorn's.
 
 Departures: by default η grows by factors of 4 from 10, with a few steps at each value; `warm_up` gives the paper's
-single start, which stalls on many clouds of points. Each Newton step ends by scaling the rows, so that P1 = a: that
-leaves a system for y alone, and f cannot fall by overflow. No step is longer than 100/η. Up to a million entries
-(n·m ≤ 2²⁰) P is stored, and conjugate gradients have a Cholesky factor in 32 bits as preconditioner. Above, the plan
-between groups of points is the start, and L-BFGS goes on from there (`groups`); with `warm_up`, `density` or
-`threshold` it is the paper's method, with at most the largest 64 entries of each row. The paper's term for the shift of
-x against y is not needed, since conjugate gradients ignore it.
+single start, which stalls on many point clouds. Each Newton step ends by scaling the rows, so that P1 = a: that leaves
+a system for y alone, and f cannot fall by overflow. No step is longer than 100/η. Up to a million entries (n·m ≤ 2²⁰) P
+is stored, and conjugate gradients have a Cholesky factor in float32 as preconditioner. Above, the plan between groups
+of points is the initial point, and L-BFGS continues from there (`groups`); with `warm_up`, `density` or `threshold` it
+is the paper's method, with at most the largest 64 entries of each row. The paper's term for the shift of x against y is
+not needed, since conjugate gradients ignore it.
 
 Use it for entropic plans and their derivatives. For the cost of transport alone, up to a few thousand points, an exact
 solver (`ot.emd2` of POT) is faster.
@@ -109,25 +109,25 @@ def sinkhorn_newton_sparse(
     growing: bool = False,
     standardize: bool = False,
 ) -> NewtonPlan:
-    """Match two clouds of points by entropic optimal transport (Tang et al. 2024).
+    """Match two point clouds by entropic optimal transport (Tang et al. 2024).
 
     **Arguments:**
     - `x`, `y`: points, of shapes (n, d) and (m, d).
     - `cost`: a function of two points, by default their squared distance; or, without `x` and `y`, a matrix (n, m).
     - `a`, `b`: weights of at least 0 with equal totals, of shapes (n,) and (m,); by default all equal.
-    - `eta`: η, for costs whose range is 1: the larger, the nearer to a plan without entropy, and the harder in 32 bits.
+    - `eta`: η, for costs whose range is 1: the larger, the nearer to a plan without entropy, and the harder in float32.
       By default 1200; outside `jit` that is for the range without extreme costs, such as those of a forbidden pair.
     - `tolerance`: the marginal error that ends the run; at least η times the machine epsilon.
     - `steps`: the most Newton steps at the last η.
-    - `warm_up`: Sinkhorn updates at the last η, in place of the start with growing η.
-    - `density`: Newton's system keeps this share of the plan's entries, the largest; or
-    - `threshold`: those of at least this share of their row. By default it keeps all that the memory holds.
+    - `warm_up`: Sinkhorn updates at the last η, in place of the initial point with growing η.
+    - `density`: Newton's system keeps this fraction of the plan's entries, the largest; or
+    - `threshold`: those of at least this fraction of their row. By default it keeps all that the memory holds.
     - `growing`: whether more are kept, by a factor of 2, after each step that does not halve the error.
     - `standardize`: whether squared distances count each coordinate in its standard deviation. The points stay in
       their units. Without it there is a warning where one coordinate hides another.
 
-    **Returns:** the plan, see `Plan`. Check its `success`; `marginal_error` is the share of the mass that is not where
-    it should be.
+    **Returns:** the plan, see `Plan`. Check its `success`; `marginal_error` is the fraction of the mass that is not
+    where it should be.
 
     It can be used inside `jit`, `vmap` and derivatives, which hold η in units of the costs fixed.
 

@@ -145,7 +145,7 @@ class SparsePlan(eqx.Module, Result):
 
     @property
     def marginal_error(self) -> Float[Array, ""]:
-        """How far the sums of rows and columns are from what they should be, as a share of all that is moved."""
+        """How far the sums of rows and columns are from what they should be, as a fraction of all that is moved."""
         across = jnp.zeros_like(self.sums).at[self.places].add(self.entries)
         off = jnp.sum(jnp.abs(jnp.sum(self.entries, axis=1) - self.masses)) + jnp.sum(jnp.abs(across - self.sums))
         return off / jnp.sum(self.masses)

@@ -21,9 +21,9 @@ Guarantee: the dual value is below that of every plan with at most k entries in 
 of each column differ at the solution, its plan is feasible and the best of all. k = 1 bounds exact transport, and k = n
 is transport with a quadratic penalty.
 
-Departures: where scores are tied, as is usual for k from 2 to 5, the paper's plan misses the row sums, by some percent.
-Then the columns choose again, one after the other (`sparse_refit`), and `plan.gap` says how far the result is at most
-from the best one. L-BFGS has a line search for functions with kinks.
+Departures: where scores are tied, as is usual for k from 2 to 5, the paper's plan misses the row marginals, by some
+percent. Then the columns choose again, one after the other (`sparse_refit`), and `plan.gap` says how far the result is
+at most from the best one. L-BFGS has a line search for nonsmooth functions.
 
 Use it where each thing may have few partners: experts with a capacity, colors that must not be mixed. With k near n/m
 there may be no such plan, or none that is found: see `plan.marginal_error`. Without a need for few entries,
@@ -75,7 +75,7 @@ def sparsity_constrained_ot(
     key: Array | int = 0,
     standardize: bool = False,
 ) -> SparsePlan:
-    """Match two clouds of points so that each has few partners (Liu, Puigcerver and Blondel 2023).
+    """Match two point clouds so that each has few partners (Liu, Puigcerver and Blondel 2023).
 
     **Arguments:**
     - `x`, `y`: points, of shapes (n, d) and (m, d).
@@ -86,10 +86,10 @@ def sparsity_constrained_ot(
       By default 1; for a balanced problem outside `jit` that is for the range without extreme costs.
     - `sparse`: "columns", so that each target comes from at most k sources; or "rows".
     - `dual`: whether the dual problem is solved, not the semi-dual one.
-    - `unbalanced`: the sums across the sparse lines, with `dual` all sums, may differ from the weights, at a price of
-      this times their Kullback–Leibler divergence (in the units of `gamma`). The totals may differ then.
+    - `unbalanced`: the marginals across the sparse lines, with `dual` both marginals, may differ from the weights, at a
+      cost of this times their Kullback–Leibler divergence (in the units of `gamma`). The totals may differ then.
     - `batch_size`: so many lines are drawn for each step of Adam; by default L-BFGS sees all. `key`: for the draws.
-    - `tolerance`: the marginal error that ends the run; `steps`: the most steps of the solver.
+    - `tolerance`: the marginal error that ends the run; `steps`: the maximum number of steps of the solver.
     - `standardize`: as for `sinkhorn_newton_sparse`.
 
     **Returns:** the plan, see `SparsePlan`. Check its `success`, or its `marginal_error` and `gap`.

@@ -12,8 +12,8 @@ Solves min ½ ‖A(L Rᵀ) − y‖²; each half of a step is a linear least-squ
 Source: P. Jain, P. Netrapalli and S. Sanghavi, *Low-rank Matrix Completion using Alternating Minimization*, STOC 2013,
 Algorithm 1 (matrix sensing).
 
-Guarantee: with restricted isometry constants δ_{2r} ≲ (σ_r/σ_1)² / r, from a spectral start, ‖L Rᵀ − M‖ falls by a
-constant factor in each step.
+Guarantee: with restricted isometry constants δ_{2r} ≲ (σ_r/σ_1)² / r, from a spectral initialization, ‖L Rᵀ − M‖ falls
+by a constant factor in each step.
 
 Departures: the least-squares problems are solved approximately, until their gradient has fallen by the factor
 `tolerance`. The fixed factor is made orthonormal first, which does not change L Rᵀ and makes the problem well
@@ -89,7 +89,7 @@ def alternating_least_squares(tolerance: float = 1e-2, *, products: int = 50) ->
     - `tolerance`: the factor, below 1, by which the gradient of each least-squares problem must fall.
     - `products`: the largest number of conjugate-gradient iterations for each.
 
-    **Raises:** `InputError` for numbers out of range.
+    **Raises:** `InputError` for values out of range.
     """
     check_positive("tolerance", tolerance)
     check_fraction("tolerance", tolerance)

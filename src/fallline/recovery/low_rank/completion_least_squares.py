@@ -14,8 +14,8 @@ problems of size r, solved exactly, all at once:
 Source: Y. Chi, Y. Lu and Y. Chen, *Nonconvex Optimization Meets Low-Rank Matrix Factorization: An Overview* (2019),
 Section V-C (alternating minimization); P. Jain, P. Netrapalli and S. Sanghavi (2013), Algorithm 2.
 
-Guarantee: the objective never rises. With enough entries of an incoherent matrix, from a spectral start, the error
-falls by a constant factor in each sweep.
+Guarantee: the objective never rises. With enough entries of an incoherent matrix, from a spectral initialization, the
+error falls by a constant factor in each sweep.
 
 Departures: every half step uses all of Ω, where the analysis uses new samples each time. The structure's penalty that
 balances the factors is not part of the objective: use `TwoFactors(rank, balance=0)`.

@@ -1,11 +1,11 @@
 """Low-rank matrix completion: a matrix from some of its entries, by its factors.
 
-Solves, with p̂ = |Ω| / (n1 n2) the share of the entries that are known,
+Solves, with p̂ = |Ω| / (n1 n2) the fraction of the entries that are known,
 
     min (1/2p̂) ‖P_Ω(L Rᵀ − M)‖² + (λ/8) ‖LᵀL − RᵀR‖²,      symmetric: min (1/4p̂) ‖P_Ω(X Xᵀ − M)‖²
 
-from a spectral start, the truncated SVD of the sparse matrix P_Ω(M)/p̂. With E = P_Ω(L Rᵀ − M)/p̂ and
-B = LᵀL − RᵀR, gradient descent is
+from a spectral initialization, the truncated SVD of the sparse matrix P_Ω(M)/p̂. With E = P_Ω(L Rᵀ − M)/p̂ and B = LᵀL
+− RᵀR, gradient descent is
 
     L ← L − (η/σ₁) (E R + (λ/2) L B),   R ← R − (η/σ₁) (Eᵀ L − (λ/2) R B);      X ← X − (η/σ₁) E X
 
@@ -29,11 +29,11 @@ Guarantee: for a μ-incoherent matrix with n²p ≳ μ³ r³ n log³ n and const
 contracts by 1 − c/κ in the Frobenius, the spectral and the entrywise norm (Ma, Wang, Chi and Chen 2018); noise of size
 σ leaves an error of order σ √(nr/p).
 
-Departures: the spectral start leaves out rows and columns with more than twice the average number of entries, as
-Keshavan, Montanari and Oh (2010) do, because they would dominate its singular vectors. Where one singular value of the
-data is much larger than the others, sampling noise hides the others in the spectral start. So alternating least
-squares, which does not need a good start, starts at random (on a hyperspectral scene its error is 0.044, and 0.81 from
-the spectral start).
+Departures: the spectral initialization leaves out rows and columns with more than twice the average number of entries,
+as Keshavan, Montanari and Oh (2010) do, because they would dominate its singular vectors. Where one singular value of
+the data is much larger than the others, sampling noise hides the others in the spectral initialization. So alternating
+least squares, which does not need a good initial point, starts at random (on a hyperspectral scene its error is 0.044,
+and 0.81 from the spectral initialization).
 
 Alternating least squares takes the fewest steps; with a ridge it also works with noise and with rows that have few
 entries. Use scaled gradient descent where the singular values differ much. How many entries are needed was measured on
@@ -172,7 +172,7 @@ def matrix_completion(
     - `step_size`: η, which does not depend on the units of the data; each method has its default.
     - `balance`: λ of the penalty on LᵀL − RᵀR, for the two gradient methods on `Factors`.
     - `ridge`: of alternating least squares, in the units of the data; needed where a row has fewer entries than `rank`.
-    - `incoherence`: μ ≥ 1 for projected gradient descent; by default computed from the start.
+    - `incoherence`: μ ≥ 1 for projected gradient descent; by default computed from the initial point.
     - `init`: `"spectral"`, `"random"` (at the data's scale), a function `(problem, key) -> x0`, or a point. `"auto"` is
       random for alternating least squares, else spectral.
     - `noise`, `steps`, `stop`, `key`, `options`: as for `recover`; the misfit is that of the known entries.

@@ -4,12 +4,13 @@ Solves, for y = A(M) with M of rank r and E A*A = Id (the operator's `gain` sees
 
     min ½ ‖A(L Rᵀ) − y‖² + (λ/8) ‖LᵀL − RᵀR‖²       or, for M positive semidefinite,   min ¼ ‖A(X Xᵀ) − y‖²
 
-The start is spectral, from the singular value decomposition U Σ Vᵀ of A*(y) cut to the rank: L = U √Σ, R = V √Σ, and
-X = U √Λ₊ from the eigenvalues of the symmetric part. Then, with E = A*(A(L Rᵀ) − y) and B = LᵀL − RᵀR, both at once,
+The initial point is spectral, from the singular value decomposition U Σ Vᵀ of A*(y) cut to the rank: L = U √Σ, R = V
+√Σ, and X = U √Λ₊ from the eigenvalues of the symmetric part. Then, with E = A*(A(L Rᵀ) − y) and B = LᵀL − RᵀR, both at
+once,
 
     L ← L − η (E R + (λ/2) L B),   R ← R − η (Eᵀ L − (λ/2) R B);       X ← X − η ½ (E + Eᵀ) X
 
-or one of the other methods of `METHODS`, from the same start.
+or one of the other methods of `METHODS`, from the same initial point.
 
 | paper             | here                                                                |
 |-------------------|---------------------------------------------------------------------|
@@ -29,13 +30,13 @@ or one of the other methods of `METHODS`, from the same start.
 Source: Y. Chi, Y. M. Lu and Y. Chen, *Nonconvex Optimization Meets Low-Rank Matrix Factorization: An Overview*, IEEE
 TSP 67 (2019), Sections III, V, VIII; the other methods name their own.
 
-Guarantee: where A has the restricted isometry property on matrices of rank a few times r, and from a spectral start,
-dist² falls by 1 − c/κ in each step of gradient descent; Gaussian measurements need m of order n r. For a small isometry
-constant all local minima are global and all saddles strict, so that small random starts arrive too. The statements are
-recalled, not checked against the paper's text; the claims measure them.
+Guarantee: where A has the restricted isometry property on matrices of rank a few times r, and from a spectral
+initialization, dist² falls by 1 − c/κ in each step of gradient descent; Gaussian measurements need m of order n r. For
+a small isometry constant all local minima are global and all saddles strict, so that small random initializations
+arrive too. The statements are recalled, not checked against the paper's text; the claims measure them.
 
-Departures: none in the updates. Where λ is not given it is 0.5 from a spectral start with `gradient` and `lbfgs`, and
-0 otherwise, where the method keeps the balance itself.
+Departures: none in the updates. Where λ is not given it is 0.5 from a spectral initialization with `gradient` and
+`lbfgs`, and 0 otherwise, where the method keeps the balance itself.
 
 In float32 the relative error stays around 1e-6. If all measurement matrices are symmetric, the data depend only on the
 symmetric part of L Rᵀ; a warning says so.

@@ -38,9 +38,9 @@ is given. σ₁ is computed from Y − S₀, since the outliers determine that o
 found by bisection instead of sorting (`parts.selection`).
 
 Use it where few entries are wrong, at any place and by any amount. α must be at least the *largest* fraction of errors
-in any row or column, not the average one: a single row with more large errors spoils the start. If α is too large, true
-entries are ignored (with three times the fraction: 7 % error after 300 steps); if it is too small, errors remain. The
-number of steps grows with the condition number of M.
+in any row or column, not the average one: a single row with more large errors spoils the initial point. If α is too
+large, true entries are ignored (with three times the fraction: 7 % error after 300 steps); if it is too small, errors
+remain. The number of steps grows with the condition number of M.
 """
 
 from __future__ import annotations
@@ -193,7 +193,7 @@ class RobustPCA(Recovery):
     - `gamma`: γ > 1 with γα ≤ 1: during the descent a fraction γα counts as errors.
     - `observed`: booleans of the shape of `y`, True for known entries; by default all are known.
 
-    **Raises:** `InputError` for numbers out of range, and for data that are not a finite matrix.
+    **Raises:** `InputError` for values out of range, and for data that are not a finite matrix.
     """
 
     structure: TwoFactors  # type: ignore[override]

@@ -18,8 +18,8 @@ constant factor in each step: O(log 1/ε) steps, whatever the condition number.
 
 Departures: the matrix is stored as two factors. Its singular vectors come from a few sweeps of subspace iteration with
 10 more vectors than the rank, starting with those of the step before, so that A* y is not computed as a dense matrix if
-the operator has products with it (`backproject`). The paper starts at X = 0, whose first step gives the spectral start
-times μ; here the start must not be 0, where the gradient of the factors is zero.
+the operator has products with it (`backproject`). The paper starts at X = 0, whose first step gives the spectral
+initialization times μ; here the initial point must not be 0, where the gradient of the factors is zero.
 
 With too few measurements the iterates grow without bound. A run whose residual exceeds 10 times that of X = 0 ends as
 diverged: then use gradient descent, which needs fewer measurements, or a smaller step size.
@@ -118,9 +118,9 @@ def singular_value_projection(step_size: float = 0.75, *, sweeps: int = 4) -> Si
     - `step_size`: μ, a number that does not depend on the units of the data.
     - `sweeps`: the number of sweeps of subspace iteration in each truncation.
 
-    A step has one product with A and one with A*, counted as one gradient. Use the spectral start.
+    A step has one product with A and one with A*, counted as one gradient. Use the spectral initialization.
 
-    **Raises:** `InputError` for numbers out of range.
+    **Raises:** `InputError` for values out of range.
     """
     check_positive("step_size", step_size)
     check_count("sweeps", sweeps, 1)

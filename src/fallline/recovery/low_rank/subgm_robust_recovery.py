@@ -1,8 +1,8 @@
-"""The sub-gradient method with a small start: low-rank matrices from measurements with outliers, rank unknown.
+"""The sub-gradient method with a small initialization: low-rank matrices from measurements with outliers, rank unknown.
 
-Solves min f(U) = (1/m) ‖y − A(UUᵀ)‖₁ over U of shape (n, r'), where y = A(X*) + s. Here X* ⪰ 0 has an unknown rank
-r ≤ r', and s has outliers of any size on a fraction p of the measurements, or dense noise. From a start of size α ≪ 1
-the signal grows much faster than the noise. A schedule that ends in time leaves only the signal.
+Solves min f(U) = (1/m) ‖y − A(UUᵀ)‖₁ over U of shape (n, r'), where y = A(X*) + s. Here X* ⪰ 0 has an unknown rank r ≤
+r', and s has outliers of any size on a fraction p of the measurements, or dense noise. From an initial point of size α
+≪ 1 the signal grows much faster than the noise. A schedule that ends in time leaves only the signal.
 
     start:  C = (1/m) Σ sign(yᵢ) (Aᵢ + Aᵢᵀ)/2 ≈ VΛVᵀ with the r' largest eigenvalues,   U₀ = α √s V (Λ₊)^{1/2}
     loop:   Q_t = (1/m) Σ sign(⟨Aᵢ, U_tU_tᵀ⟩ − yᵢ) (Aᵢ + Aᵢᵀ)/2,   U_{t+1} = U_t − η_t Q_t U_t
@@ -35,9 +35,9 @@ explains the data by then.
 
 Use it where there may be outliers, or where the rank is unknown. The schedule must be long enough for all directions of
 the signal to grow from α² to 1, which they do one after the other. `subgm_robust_recovery` tries a longer one if some
-have not grown. `minimize` refuses a schedule in which none can grow; `check_schedule` does the same test for a known
+have not grown. `minimize` rejects a schedule in which none can grow; `check_schedule` does the same test for a known
 rank. Inside `jit` such a run ends at the step limit with `state.growth` far below 1, and U is still nearly 0. A smaller
-α gives a smaller error and needs a longer schedule. A large start with r' > r fits the noise.
+α gives a smaller error and needs a longer schedule. A large initialization with r' > r fits the noise.
 """
 
 from __future__ import annotations
@@ -145,7 +145,7 @@ class SubGM(Solver):
 
 
 def small_signs(alpha: float = 1e-4) -> Start:
-    """A small start: `alpha` times the start `signs`.
+    """A small initialization: `alpha` times the initial point `signs`.
 
     **Raises:** `InputError` for an `alpha` that is not positive.
     """
@@ -154,7 +154,7 @@ def small_signs(alpha: float = 1e-4) -> Start:
 
 
 def check_schedule(problem: Recovery, x0: Float[Array, "n r"], solver: SubGM, *, rank: int = 1) -> None:
-    """Refuse a geometric schedule that is too short for the signal to grow from `x0` to its size.
+    """Reject a geometric schedule that is too short for the signal to grow from `x0` to its size.
 
     While U is small, Q is nearly the same as at U = 0, and the i-th direction of the signal grows by at most
 
@@ -195,7 +195,7 @@ def _needed(problem: Recovery, x0: Float[Array, "n r"], rank: int = 1) -> float:
 
 
 def _long_enough(needed: float, step_size: float) -> float:
-    """A decay that allows 1.5 times the needed growth; 0 if the start is large enough already."""
+    """A decay that allows 1.5 times the needed growth; 0 if the initial point is large enough already."""
     return 1 - step_size / (1.5 * needed) if needed > 0 else 0.0
 
 
@@ -250,8 +250,8 @@ def subgradient(
 ) -> SubGM:
     """The solver of `subgm_robust_recovery` (Ma and Fattahi 2023), for use with `minimize`.
 
-    The problem is `Recovery(op, y, PSD(rank), Absolute())`, with a rank of at least that of the signal; the start is
-    `small_signs`.
+    The problem is `Recovery(op, y, PSD(rank), Absolute())`, with a rank of at least that of the signal; the initial
+    point is `small_signs`.
 
     **Arguments:**
     - `step_size`: η₀: in the geometric schedule the norm of the first step, relative to U.
@@ -262,7 +262,7 @@ def subgradient(
 
     A step computes one gradient with respect to the signal, an n × n matrix.
 
-    **Raises:** `InputError` for numbers out of range.
+    **Raises:** `InputError` for values out of range.
     """
     check_positive("step_size", step_size)
     check_positive("decay", decay)
@@ -294,7 +294,7 @@ def subgm_robust_recovery(
     - `op`: an `Operator` on square matrices, or the measurement matrices as an array of shape (m, n, n).
     - `y`: the measurements. Fewer than half of them may be outliers of any size.
     - `rank`: at least the rank of the matrix.
-    - `alpha`: the size of the start relative to the signal. A smaller one gives a smaller error.
+    - `alpha`: the size of the initial point relative to the signal. A smaller one gives a smaller error.
     - `step_size`, `decay`: see `subgradient`. By default the decay is 0.99, or slower if the signal needs more time. If
       the data are not explained then, further runs take twice and four times as many steps, as long as that halves the
       misfit: a part of the signal had no time to grow.

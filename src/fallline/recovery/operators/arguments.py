@@ -19,7 +19,7 @@ _MOST_BYTES = 4e9  # a larger dense array is refused
 
 
 def check_shape(name: str, shape: Any) -> tuple[int, int]:
-    """The shape of a matrix as two whole numbers.
+    """The shape of a matrix as two integers.
 
     **Raises:** `InputError` for anything else.
     """
@@ -30,7 +30,7 @@ def check_shape(name: str, shape: Any) -> tuple[int, int]:
 
 
 def signal_shape(name: str, shape: Any) -> tuple[int, ...]:
-    """The shape of a signal as a tuple of whole numbers. A single number is the length of a vector."""
+    """The shape of a signal as a tuple of integers. A single number is the length of a vector."""
     shape = (shape,) if isinstance(shape, int | np.integer) else shape
     if not isinstance(shape, list | tuple) or not shape:
         raise InputError(name, repr(shape), "the shape of a signal, such as (64, 64)")

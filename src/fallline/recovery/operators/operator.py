@@ -94,7 +94,7 @@ class Operator(eqx.Module):
 
 
 def check_adjoint(op: Operator, name: str = "op", most: float | None = None) -> None:
-    """Refuse an operator for which ⟨A x, v⟩ and ⟨x, A* v⟩ differ by more than rounding errors, at random x and v.
+    """Reject an operator for which ⟨A x, v⟩ and ⟨x, A* v⟩ differ by more than rounding errors, at random x and v.
 
     `most`: the largest mismatch, by default the square root of the machine epsilon.
 

@@ -1,7 +1,7 @@
 """Phase retrieval: a signal from the squared magnitudes of its measurements.
 
-Finds x ∈ Rⁿ or Cⁿ with |aᵢᴴx|² = yᵢ, i = 1 … m, up to a global sign or phase: a start that correlates with x, then
-descent on a loss. With u = A z, ψ = √y and 1_T, w the weights of `losses.py`:
+Finds x ∈ Rⁿ or Cⁿ with |aᵢᴴx|² = yᵢ, i = 1 … m, up to a global sign or phase: an initial point that correlates with x,
+then descent on a loss. With u = A z, ψ = √y and 1_T, w the weights of `losses.py`:
 
 | method                 | z ←                                                      | step, real and complex |
 |------------------------|----------------------------------------------------------|------------------------|
@@ -13,7 +13,7 @@ descent on a loss. With u = A z, ψ = √y and 1_T, w the weights of `losses.py`
 | `alternating`          | argmin ‖A z − ψ u/|u|‖, by conjugate gradients           |                        |
 | `lbfgs`                | L-BFGS on ½ Σ (|u| − ψ)², on real and imaginary parts    |                        |
 
-Here μₜ = min(1 − e^{−t/330}, μ) at t = 1, 2, …; `METHODS` has the start of each method too.
+Here μₜ = min(1 − e^{−t/330}, μ) at t = 1, 2, …; `METHODS` has the initial point of each method too.
 
 | paper      | here                                                     |
 |------------|----------------------------------------------------------|
@@ -27,12 +27,12 @@ Transactions on Signal Processing 67 (2019); the papers of the losses and starts
 `starts.py`; for `alternating`: P. Netrapalli, P. Jain and S. Sanghavi, *Phase Retrieval using Alternating Minimization*
 (2013).
 
-Guarantee: for Gaussian rows Wirtinger flow from the spectral start recovers x where m ≳ n log n, the truncated methods
-where m ≳ n, in O(log 1/ε) steps. The constants are not known; the table `METHODS` has what was measured, and a run with
-fewer measurements warns.
+Guarantee: for Gaussian rows Wirtinger flow from the spectral initialization recovers x where m ≳ n log n, the truncated
+methods where m ≳ n, in O(log 1/ε) steps. The constants are not known; the table `METHODS` has what was measured, and a
+run with fewer measurements warns.
 
-Departures: each method can use the start of another one; `optimal` (Mondelli and Montanari 2018) needs the fewest
-measurements. If Wirtinger flow diverges, it runs again with μ = 0.1 and a warning (not inside `jit`). Starts use
+Departures: each method can use the initial point of another one; `optimal` (Mondelli and Montanari 2018) needs the
+fewest measurements. If Wirtinger flow diverges, it runs again with μ = 0.1 and a warning (not inside `jit`). Starts use
 Lanczos' method instead of power iteration, and are normalized for masks of unequal size. For complex signals
 `reweighted-amplitude` has the step size 4: the paper's, 6 as recalled, succeeds less often (at n = 128, m = 4n in six
 of eight trials instead of all).
@@ -208,8 +208,8 @@ def phase_retrieval(
     - `op`: an `Operator`, a matrix of shape (m, n), or a Lineax operator.
     - `y`: intensities, of the operator's `out_shape`.
     - `method`: one of `METHODS`.
-    - `init`: a start by name (one of `STARTS`, or `"random"`), a function `(problem, key) -> x0`, or a point; each
-      method has its default.
+    - `init`: an initial point by name (one of `STARTS`, or `"random"`), a function `(problem, key) -> x0`, or a point;
+      each method has its default.
     - `real`: whether the signal is real; by default if the operator (or the given point) is real. A real signal stays
       real with a complex operator.
     - `step_size`: μ; each method has its default, with which uneven columns are made orthogonal as by `recover`.

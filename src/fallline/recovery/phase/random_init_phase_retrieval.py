@@ -1,7 +1,7 @@
 """Randomly initialized gradient descent for phase retrieval, with a constant step size.
 
 Solves min f(x) = (1/4m) Σᵢ ((aᵢᵀx)² − yᵢ)² for a real signal x*, yᵢ = (aᵢᵀx*)², aᵢ ~ N(0, I), without a spectral
-start, truncation, sample splitting or added noise:
+initialization, truncation, sample splitting or added noise:
 
     x₀ ~ N(0, (λ₀²/n) I),   λ₀² = (1/m) Σ yᵢ
     x_{t+1} = x_t − (η/λ₀²) ∇f(x_t)
@@ -35,11 +35,12 @@ Guarantee: for m ≥ C n log¹³ n and a small constant η, with probability 1 �
 Departures: the sum is divided by the operator's gain Σᵢ‖aᵢ‖²/n, which is m on average, so that rows may have any size.
 The norm of the signal, 1 in the paper, is λ₀ from the data.
 
-Use it where there are many measurements (m ≥ 10n) and a simple method is enough, or to study how a random start leaves
-the saddle. With fewer measurements a start from the data is better: of 50 trials with n = 100 and 1000 steps, 12, 44,
-78, 82 and 100% succeed at m/n = 3, 4, 5, 6 and 8; with the start `"optimal"` of `recover`, 88% succeed at 3 and all
-from 4 on. Amplitude losses need even fewer measurements. The answer is x* or −x*. A start of norm √n instead of λ₀
-overflows, and η ≥ 0.3 may. With infinitely many measurements, a start orthogonal to the signal stays at α = 0.
+Use it where there are many measurements (m ≥ 10n) and a simple method is enough, or to study how a random
+initialization leaves the saddle. With fewer measurements an initial point from the data is better: of 50 trials with n
+= 100 and 1000 steps, 12, 44, 78, 82 and 100% succeed at m/n = 3, 4, 5, 6 and 8; with the initial point `"optimal"` of
+`recover`, 88% succeed at 3 and all from 4 on. Amplitude losses need even fewer measurements. The answer is x* or −x*.
+An initial point of norm √n instead of λ₀ overflows, and η ≥ 0.3 may. With infinitely many measurements, an initial
+point orthogonal to the signal stays at α = 0.
 """
 
 from __future__ import annotations
@@ -190,8 +191,8 @@ def _apart(problem: Recovery, x0: Array, step_size: Any, rows: Int[Array, " l"],
 def random_signs(problem: Recovery, signal: Float[Array, " n"], key: Array) -> Recovery:
     """The same problem with new random signs of ⟨aᵢ, x*⟩, which do not change the measurements yᵢ.
 
-    From the same start, a run on it stays close to a run on `problem`. So α_t is nearly independent of these signs,
-    which the paper's analysis uses.
+    From the same initial point, a run on it stays close to a run on `problem`. So α_t is nearly independent of these
+    signs, which the paper's analysis uses.
 
     **Arguments:** `problem` — with a real `Dense` operator; `signal` — x*.
 
@@ -214,7 +215,7 @@ def random_signs(problem: Recovery, signal: Float[Array, " n"], key: Array) -> R
 
 
 def random_init_phase_retrieval(step_size: float = 0.1, signal: Any = None) -> RandomInitPhaseRetrieval:
-    """Gradient descent for a `Recovery` of a real vector with the loss `Intensity`, from a random start.
+    """Gradient descent for a `Recovery` of a real vector with the loss `Intensity`, from a random initialization.
 
     `recover(A, y, loss=Intensity(), init="random", solver=random_init_phase_retrieval())` is the paper's method.
 

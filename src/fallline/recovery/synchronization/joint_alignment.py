@@ -25,8 +25,8 @@ Source: Y. Chen and E. J. Candès, *The Projected Power Method: An Efficient Alg
 Differences*, Communications on Pure and Applied Mathematics 71 (2018), Algorithm 1.
 
 Guarantee: if each difference is right with probability π₀ and else uniform, all labels are found in O(log n) steps for
-π₀ > 2 √(1.01 log n / (mnp)), where a share p of the pairs is known; below nearly this limit no method can. The theorem
-is for large n. Measured, 200 items need 1.5 times the limit.
+π₀ > 2 √(1.01 log n / (mnp)), where a fraction p of the pairs is known; below nearly this limit no method can. The
+theorem is for large n. Measured, 200 items need 1.5 times the limit.
 
 Departures: the paper takes the best approximation of L of rank m, which has one eigenvector of each frequency where the
 signal stands out. The column is multiplied by n, since otherwise the first points are nearly uniform. The paper has one
@@ -34,7 +34,7 @@ run. With images of digits one in three ended in a lesser maximum, so that here 
 Where pairs link only near items, whole stretches end up shifted; so groups of items are shifted last (`group_shifts`).
 
 Use it for shifts of signals and images, turns by a multiple of 360°/m, or a place on a grid. The scores may come from
-any law of errors, or from the data, such as a cross-correlation. For angles without a grid, use
+any distribution of errors, or from the data, such as a cross-correlation. For angles without a grid, use
 `phase_synchronization`.
 """
 
@@ -76,10 +76,10 @@ class Aligned(Result):
 
     **Fields:**
     - `x`: the labels, integers of shape (n,), relative to the first item, whose label is 0.
-    - `agreement`: the share of the pairs whose most likely difference is that of x.
+    - `agreement`: the fraction of the pairs whose most likely difference is that of x.
     - `doubts`: for each item the probability that its label is another one, alone or with a group of items that is
-      shifted as a whole, if those of the others are right. It follows from the law of errors, which is estimated from
-      the answer if it is not given.
+      shifted as a whole, if those of the others are right. It follows from the distribution of errors, which is
+      estimated from the answer if it is not given.
     - `status`: how the run ended. "converged" only if fewer than half a label is expected to be wrong, and random pairs
       would hardly ever fit as well: two or three items have too few pairs for that.
     - `baseline`: the agreement of random labels, 1/m.
@@ -131,8 +131,8 @@ def joint_alignment(
       likely as any other.
     - `step_size`: c; larger ones are safe.
     - `starts`: the number of runs, each from another column; the likeliest answer counts.
-    - `steps`: the largest number of steps of a run.
-    - `key`: a key of `jax.random` or a seed, for the start.
+    - `steps`: the maximum number of steps of a run.
+    - `key`: a JAX PRNG key or an integer seed, for the initial point.
 
     **Returns:** an `Aligned`: `x`, `agreement`, `doubts`, `status`.
 

@@ -133,7 +133,7 @@ def _check_hermitian(name: str, apart: float, values: np.ndarray) -> None:
 
 
 def check_connected(name: str, i: Int[np.ndarray, " m"], j: Int[np.ndarray, " m"], n: int) -> None:
-    """Refuse pairs of n items that leave some without a connection to others: nothing can be said between them."""
+    """Reject pairs of n items that leave some without a connection to others: nothing can be said between them."""
     from scipy.sparse import coo_array  # here, because the import takes a quarter of a second
     from scipy.sparse.csgraph import connected_components
 

@@ -27,16 +27,16 @@ Sources: N. Boumal, *Nonconvex Phase Synchronization* (2016), Algorithm 1 and Se
 Low-Rank Matrix Factorization: An Overview* (2019).
 
 Guarantee: for C = zzᴴ + σW with standard normal noise and σ ≲ √(n / log n), the method converges linearly from the
-spectral start to the global maximum, and the largest error of a phase is of order σ √(log n / n). The constants are not
-known; measured, the maximum is proved up to σ ≈ 0.4 √n.
+spectral initialization to the global maximum, and the largest error of a phase is of order σ √(log n / n). The
+constants are not known; measured, the maximum is proved up to σ ≈ 0.4 √n.
 
 Departures: λ_min(S) is bounded by Lanczos' method on the complement of x, with a failure probability of 1e-6. The
 diagonal of C, which changes nothing, is set to 0. Where half of the steps with α = 0 do not settle, which
 may be a cycle, the others have α = −λ_min(C).
 
 Use it for clocks, antennas, orientations of images, or two groups of items that agree or disagree. `noise` says whether
-the pairs determine anything: random ones give more than 0.5. For a position on a ring, with errors of any law, use
-`joint_alignment`.
+the pairs determine anything: random ones give more than 0.5. For a position on a ring, with errors of any distribution,
+use `joint_alignment`.
 """
 
 from __future__ import annotations
@@ -124,8 +124,8 @@ def phase_synchronization(
     - `init`: `"spectral"` or `"random"`.
     - `shift`: α, at least 0, in the units of C; by default 0, and −λ_min(C) after half of the steps.
     - `tolerance`: the run ends when a step is at most this times √n (at least 8 machine epsilons).
-    - `steps`: the largest number of steps.
-    - `key`: a key of `jax.random` or a seed, for the start and the proof.
+    - `steps`: the maximum number of steps.
+    - `key`: a JAX PRNG key or an integer seed, for the initial point and the proof.
 
     **Returns:** a `Synchronized`: `x`, `agreement`, `noise`, `value`, `gap`, `dual`, `status`.
 

@@ -94,10 +94,11 @@ def projected_power(
     **Arguments:**
     - `matrix`: A, of shape (n, n), or a function x ↦ Ax.
     - `project`: P, a function from an array of the shape of `x0` to the nearest point of the set.
-    - `x0`: the start, which is projected first, real or complex; of any shape for a function, else (n,) or (n, k).
+    - `x0`: the initial point, which is projected first, real or complex; of any shape for a function, else (n,) or (n,
+      k).
     - `shift`: α, at least 0, in the units of A.
     - `tolerance`: the run ends when a step is at most this times the length of x (at least 8 machine epsilons).
-    - `steps`: the largest number of steps.
+    - `steps`: the maximum number of steps.
 
     **Returns:** a `PowerRun`: `x`, `steps`, `change`, `settled`. It can be used inside `jit`. Functions are compiled
     once for each object: bind data that changes by `jax.tree_util.Partial(function, data)`.
