@@ -36,9 +36,7 @@ def test_finds_labels_that_are_wrong_by_habit(found):
     assert set(found.doubted[:10]) <= set(np.flatnonzero(WRONG))
     accuracy = np.mean(found.predict(TEST) == RIGHT)
     assert accuracy > 0.95 and found.plain_accuracy < 0.8 < found.accuracy
-    assert str(found).startswith(
-        f"{len(found.doubted)} of 150 examples are doubted\nright on trusted rows that were held"
-    )
+    assert str(found).startswith(f"{len(found.doubted)} of 150 examples are doubted\naccuracy on held-out trusted rows")
 
 
 def test_probabilities_are_those_of_the_model(found):

@@ -96,7 +96,7 @@ def test_the_way_out_of_the_autoencoder_s_zero_is_the_first_principal_component(
     assert abs(encode @ components[0]) == pytest.approx(np.sqrt(0.5), abs=1e-10)
     assert (folder / "c/direction.svg").exists()
     page = (folder / "c/index.html").read_text()
-    assert "The way out" in page and "principal component 1" in page
+    assert "Descent direction" in page and "principal component 1" in page
 
 
 @pytest.mark.slow

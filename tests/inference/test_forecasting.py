@@ -100,7 +100,7 @@ def test_trend_and_season_are_found_and_are_those_of_statsmodels():
 
 
 def test_a_failed_backtest_is_a_warning():
-    with pytest.warns(UserWarning, match="Do not trust the intervals: .* for the total held"):
+    with pytest.warns(UserWarning, match="Do not trust the intervals: .* for the total covered"):
         found = forecast(500 - 0.8 * np.arange(120) + 10 * NOISE, 13, trend=False)
     assert not found.success and "Do not trust" in found.warnings[-1]
 

@@ -63,7 +63,7 @@ def test_low_degrees_are_learnt_first_and_the_third_never():
     assert found.steps.tolist() == [0, 30, 300]
     assert found.measured[0] == pytest.approx(np.ones(4), abs=1e-4)
     assert found.measured == pytest.approx(found.predicted, abs=0.2)
-    assert found.measured[-1, 2] > 0.9 and "never learnt" in str(found) and "degree 3" in str(found)
+    assert found.measured[-1, 2] > 0.9 and "never learned" in str(found) and "degree 3" in str(found)
     energies = predict_learning_curve(jax.nn.relu, 3, [5.0, 4, 3, 2, 1], [30])
     assert energies[0, 1:] == pytest.approx([4, 3, 2, 1] * found.predicted[1] ** 2)
 

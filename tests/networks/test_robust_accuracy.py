@@ -46,7 +46,7 @@ def test_more_effort_never_leaves_more_and_what_is_proved_holds():
     assert (most.proved <= most.attacked).all() and 0 < most.proved[0] < most.proved[1] < most.clean == 0.9
     changes = 0.1 * RNG.choice([-1, 1], size=(300, 1, 4))
     assert most.proved[0] <= np.mean((np.argmax(scores(X + changes), axis=2) == Y).all(axis=0))
-    assert "after attacks" in str(most) and f"{most.proved[0]:.1%}" in str(most)
+    assert "under attack" in str(most) and f"{most.proved[0]:.1%}" in str(most)
 
 
 def test_a_box_leaves_fewer_changes():
@@ -79,7 +79,7 @@ def test_models_of_each_kind_and_probabilities_in_place_of_scores():
         np.testing.assert_allclose([found.attacked, found.proved], [wanted.attacked, wanted.proved])
     sure = robust_accuracy(lambda x: jax.nn.softmax(30 * mlp(x)), X, Y, RADII)  # for rows of x it would fail
     np.testing.assert_allclose(sure.attacked, wanted.attacked, atol=0.02)
-    assert not sure.proved.any() and "nothing is proved: model: got" in str(sure)
+    assert not sure.proved.any() and "nothing is certified: model: got" in str(sure)
 
 
 def test_an_attack_that_sees_nothing_says_so():

@@ -44,7 +44,7 @@ def certify(
     quiet: Flag = False,
     reader: Reader = None,
 ) -> int:
-    """Find out what kind of point that is: a minimum, a saddle (with a direction that leaves it), or not stationary.
+    """Classify a point as a minimum, a saddle (with a direction of negative curvature), or not stationary.
 
     Parameters
     ----------
@@ -53,9 +53,9 @@ def certify(
     at
         A `.npz` or `.npy` file with the point.
     option
-        NAME=VALUE, an option of a built-in problem; again for each.
+        NAME=VALUE, an option of a built-in problem; repeat for more.
     tolerance
-        The gradient counts as zero up to this times ‖H‖ · max(‖x‖, 1).
+        The point is stationary if the gradient can lower the value by at most this fraction.
     curvature_tolerance
         Curvature counts as zero up to this times ‖H‖.
     failure_probability
@@ -63,9 +63,9 @@ def certify(
     max_hvp
         The largest number of Hessian-vector products.
     seed
-        For the random start of Lanczos' method.
+        Seed for the Lanczos method.
     precision
-        Bits of a real number; by default as in the run, or 64.
+        Floating-point precision in bits; by default as in the run, or 64.
     out
         A new folder for the report. For a run, the report is written into the run's folder.
     trust

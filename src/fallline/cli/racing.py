@@ -53,7 +53,7 @@ def race(
     quiet: Flag = False,
     reader: Reader = None,
 ) -> int:
-    """Compare several solvers: run them from the same starts until each has spent the same cost on oracle calls.
+    """Benchmark several solvers from the same initial points, with the same budget of function evaluations.
 
     Parameters
     ----------
@@ -67,16 +67,16 @@ def race(
     option
         NAME=VALUE, an option of a built-in problem; repeat for more.
     cost
-        What each run may spend, in gradients.
+        The budget of each run, in gradient evaluations.
     weights
-        ORACLE=PRICE, the price of a call; repeat for more. By default gradient=1, value=0.5, hvp=2, and minibatch=1
-        times its share of the data.
+        ORACLE=WEIGHT, the cost of a call; repeat for more. By default gradient=1, value=0.5, hvp=2, and minibatch=1
+        times its fraction of the data.
     seeds
-        The number of seeds (0, 1, 2, …) with which each solver runs, for starting points and random methods.
+        The number of seeds (0, 1, 2, …) with which each solver runs, for initial points and random methods.
     init
-        A `.npz` or `.npy` file with the starting point of all runs.
+        A `.npz` or `.npy` file with the initial point of all runs.
     precision
-        Bits of a real number.
+        Floating-point precision in bits.
     out
         A new folder for the report: page, figure, table, curves, and the command that repeats the race.
     json

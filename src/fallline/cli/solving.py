@@ -94,12 +94,12 @@ def solve(
     quiet: Flag = False,
     reader: Reader = None,
 ) -> int:
-    """Minimize a problem from its starting point.
+    """Minimize a problem from its initial point.
 
     Parameters
     ----------
     problem
-        A built-in problem, or `file.py:function` for your own function. The starting point is `x0` in the same file:
+        A built-in problem, or `file.py:function` for your own function. The initial point is `x0` in the same file:
         an array, a pytree of arrays, or a function of a key.
     with_
         A method that `list` shows, or an optimizer of Optax: `adam`, `lbfgs`, … Some built-in problems have a default.
@@ -114,11 +114,11 @@ def solve(
     tolerance
         Stop at this gradient norm; by default the solver decides, mostly at 1e-6.
     init
-        A `.npz` or `.npy` file with the starting point.
+        A `.npz` or `.npy` file with the initial point.
     seed
-        Seed for the starting point and for random methods.
+        Seed for the initial point and for random methods.
     precision
-        Bits of a real number.
+        Floating-point precision in bits.
     out
         A new folder for the report: the answer, page, figures, arrays, and the command that repeats the run.
     checkpoint

@@ -38,7 +38,7 @@ def clients(
     features: str | Sequence[str] | None = None,
     read: Mapping[str, Any] | None = None,
 ) -> Instance:
-    """Train one classifier on the rows of several clients, without putting them together.
+    """Federated learning: train one classifier on the rows of several clients, without pooling them.
 
     **Arguments:**
     - `data`: a table whose header names its columns. By default ten people's watches during seven exercises.

@@ -38,7 +38,7 @@ def forecast(
     time: str | bool | None = None,
     read: Mapping[str, Any] | None = None,
 ) -> Instance:
-    """Forecast the next values of a series and their total, and say how often such intervals held in its past.
+    """Forecast the next values of a series and their total, and backtest the coverage of the intervals.
 
     **Arguments:**
     - `data`: a table with a row for each time. By default the yearly flow of the Nile.
@@ -96,7 +96,7 @@ def forecast(
         for step, held in enumerate(past.held[:-1], 1):
             trials = past.forecasts // step  # those that do not overlap
             if scipy.stats.binom.cdf(round(held * trials), trials, level) <= 1e-3:
-                reason = f"{percent} intervals for step {step} held {held:.0%} in the record's past"
+                reason = f"{percent} intervals for step {step} covered {held:.0%} in the backtest"
                 return overruled(solution, Ending.POOR_FIT, reason)
         return solution
 

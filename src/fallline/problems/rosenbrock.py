@@ -26,7 +26,7 @@ def _valley(x: Float[Array, " n"]) -> Float[Array, ""]:
 
 
 def rosenbrock(dimension: int = 10) -> Instance:
-    """Rosenbrock's function from its usual start (−1.2, 1, −1.2, 1, …).
+    """Rosenbrock's function from its usual initial point (−1.2, 1, −1.2, 1, …).
 
     **Raises:** `InputError` for fewer than 2 dimensions.
     """

@@ -24,7 +24,7 @@ def _quartic(x: Float[Array, " n"], diagonal: Float[Array, " n"]) -> Float[Array
 
 
 def saddle(dimension: int = 20, curvature: float = 1.0) -> Instance:
-    """A quartic with the eigenvalue −`curvature` at its start, the saddle x = 0.
+    """A quartic with the eigenvalue −`curvature` at its initial point, the saddle x = 0.
 
     **Raises:** `InputError` for fewer than 2 dimensions or a curvature that is not positive.
     """

@@ -124,7 +124,7 @@ class BlockByBlock(Solver):
 
 
 def shares(data: str | None = None, noise: float = 0.1) -> Instance:
-    """Find the shares of known parts in each signal.
+    """Linear unmixing: find the abundances of known endmembers (`parts`) in each signal.
 
     **Arguments:**
     - `data`: a `.npz` file with `signals`, of shape (…, n), and `parts`, of shape (k, n), perhaps with their `names`.

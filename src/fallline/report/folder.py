@@ -166,7 +166,7 @@ def _write_folder_page(folder: Path) -> None:
     if certificate:
         lead = f"{lead} {certificate['verdict'].capitalize()}: {certificate['reason']}.".strip()
         sections.append(_evidence_of(certificate))
-        sections += _figure(folder, "The way out", "direction.svg", "The direction along which the value falls.")
+        sections += _figure(folder, "Descent direction", "direction.svg", "The direction along which the value falls.")
         if not run:
             sections.append(Section("Measured at this point", table=_measured(certificate)))
     sections += [*what_was_read(certificate or run), _setting_of(about), _files(folder, run.get("outputs"))]

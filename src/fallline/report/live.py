@@ -21,7 +21,7 @@ __all__ = ["live_page"]
 
 _SHOWN = {
     "loss": "loss of a batch",
-    "noise": "noise over slope, squared",
+    "noise": "noise over squared gradient",
     "curvature": "largest curvature",
     "edge": "learning rate over the largest stable one",
 }

@@ -280,7 +280,7 @@ def _stacked(codes: Array) -> Dense:
 
 
 def _check_apart(codes: Any) -> None:
-    """Reject codes of zeros, and codes of two sources that are multiples of each other."""
+    """Refuse codes of zeros, and codes of two sources that are multiples of each other."""
     if is_traced(codes):
         return
     flat = np.asarray(codes).reshape(len(codes), -1)

@@ -4,8 +4,8 @@ Finds hᵢ and xᵢ, i = 1 … s, from
 
     y = Σᵢ hᵢ ∗ (Cᵢ xᵢ)
 
-where each source has its own known code Cᵢ. The initial point and the steps are those of `blind_deconvolution`, with
-all sources moved at once by one residual, r = Σᵢ hᵢ ∗ (Cᵢ xᵢ) − y:
+where each source has its own known code Cᵢ. The start and the steps are those of `blind_deconvolution`, with all
+sources moved at once by one residual, r = Σᵢ hᵢ ∗ (Cᵢ xᵢ) − y:
 
     start:  h_i, x_i from the leading singular triple of Cᵢ's part of the adjoint of y; or at random
     loop:   h_i ← h_i − (η/(gᵢ ‖x_i‖²)) ∇_{h_i},   x_i ← x_i − (η/(gᵢ ‖h_i‖²)) ∇_{x_i}
@@ -22,9 +22,9 @@ Initialization*, AISTATS 2019.
 Guarantee: for Gaussian codes and m ≳ s² μ² κ² max(K, N) log⁸ m, κ the ratio of the largest to the smallest source,
 the error falls like (1 − η/(16κ))ᵗ, down to a multiple of the noise. The powers of the logarithm are not verified.
 
-Departures: those of `blind_deconvolution`. So the step size of theory, of the order 1/s, is not needed: η begins at 0.5
-and is smaller only after a step that failed. Real matrices with uneven or correlated columns are made orthogonal first,
-unless an initial point is given.
+Departures: those of `blind_deconvolution`. So the step size of theory, of the order 1/s, is not needed: η begins at
+0.5 and is smaller only after a step that failed. Real matrices with uneven or correlated columns are made orthogonal
+first, unless a start is given.
 
 Use it for short packets that several devices send at once, without pilots that measure their channels: each source is
 found up to one complex factor, which a single known symbol settles. Codes must differ; their order is that of the
@@ -151,7 +151,7 @@ def nonconvex_demixing(
     - `step_size`: η, which does not depend on the units of the data; the largest one, since it is halved where it
       fails. For `"absolute"` it is the length of the first step, relative to the pairs.
     - `noise`: the largest relative misfit with which a run counts as converged.
-    - `steps`: the maximum number of steps; `key`: for the random initialization.
+    - `steps`: the most steps; `key`: for the random start.
 
     **Returns:** a `Deconvolved`, whose `signal` and `filter` have a leading axis of sources.
 
@@ -220,7 +220,7 @@ def _checked_start(op: Convolutions, init: Any) -> str | Pair:
 def _prepared(
     op: Convolutions, y: Array, incoherence: Any, init: str | Pair, key: Array, robust: bool
 ) -> tuple[PairFit, Pair, Array]:
-    """The problem for data of norm 1, the initial point, and the norm of the data."""
+    """The problem for data of norm 1, the start, and the norm of the data."""
     largest = jnp.max(modulus(y))  # prevents overflow in float32 for data in extreme units
     y = y / largest
     trusted = y
