@@ -84,7 +84,9 @@ class Markdown(SphinxDirective):
 
 
 def as_markdown(app, what, name, obj, options, lines):
-    """Hand a docstring to MyST."""
+    """Hand a docstring to MyST. The page of a method shows the example of its main function at the top, not here."""
+    if "no-index" in options and name in pages.MAIN_FUNCTIONS:
+        lines[:] = "\n".join(lines).partition(pages.EXAMPLE)[0].splitlines()
     if what != "module":
         lines[:] = [".. markdown::", "", *(f"   {line}" for line in lines), ""]
 

@@ -25,8 +25,10 @@ from fallline.report import figures, findings
 DOCS = Path(__file__).parent
 ROOT = DOCS.parent
 METHODS = DOCS / "methods"
-ROOMS = sorted({row.room for row in catalog().values()})
-PLACES = [getattr(fallline, room) for room in ("problems", *ROOMS)]
+EXAMPLE = "**Example:**"
+MAIN_FUNCTIONS = {f"fallline.{row.room}.{row.function}" for row in catalog().values()}
+SUBPACKAGES = sorted({row.room for row in catalog().values()})
+PLACES = [getattr(fallline, room) for room in ("problems", *SUBPACKAGES)]
 
 # ---- a page for each method ------------------------------------------------------------------
 
@@ -94,7 +96,7 @@ def picture(row):
 
 
 def method(row, found, guide):
-    """The page of one method: what it is for, how to call it, what its module says, its functions, its evidence."""
+    """The page of one method: what it is for, its example, what its module says, its functions, its evidence."""
     summary, _, description = row.description().partition("\n\n")
     facts = [f"A {row.use}. Largest run: {row.largest_run}."]
     facts.append(f"Result: [{label(row, found)}](#claims)." if found else "No evidence yet.")
@@ -112,7 +114,9 @@ I have {row.have}.
 
 {" ".join(facts)}
 
-{first_call(row)}
+{example(row)}
+## Algorithm
+
 ````{{markdown}}
 {labelled(description)}
 ````
@@ -131,18 +135,10 @@ I have {row.have}.
     yield f"\n## Source\n\n```bibtex\n{row.source.bibtex()}\n```\n"
 
 
-def first_call(row):
-    """The shortest call, which the conformance suite makes too; of other kinds the signature says enough."""
-    name = f"fl.{row.room}.{row.function}"
-    if row.room == "federated":
-        return f"```python\nfit = fl.federated.train(loss, x0, clients, {name}())\n```\n"
-    if row.kind == "transformation":
-        solver = f"fl.optimizer({name}, learning_rate=0.05)"
-    elif row.kind in ("solver", "round"):
-        solver = f"{name}({'step_size=0.05' if 'step_size' in inspect.signature(row.load()).parameters else ''})"
-    else:
-        return ""
-    return f"```python\nsolver = {solver}\nsolution = fl.minimize(problem, x0, solver)\n```\n"
+def example(row):
+    """The example at the end of the docstring of a method's main function."""
+    _, found, text = inspect.getdoc(row.load()).partition(EXAMPLE)
+    return f"## Example\n\n````{{markdown}}\n{text.strip()}\n````\n" if found else ""
 
 
 def labelled(description):
@@ -206,7 +202,7 @@ Thresholds
 : {claim["tolerance"]}
 
 Source
-: {claim["source"]}; {seeds}, {claim["precision"]} bits, {claim["seconds"]:g} s
+: {claim["source"]}; {seeds}, float{claim["precision"]}, {claim["seconds"]:g} s
 ````
 """
 
@@ -230,16 +226,16 @@ def number(check):
 
 
 def methods():
-    """The methods of each room, by the problem that one has."""
-    for room in ROOMS:
+    """The methods of each subpackage, by the problem that one has."""
+    for room in SUBPACKAGES:
         yield f"\n## {room.capitalize()}\n\n{getattr(fallline, room).__doc__}\n"
         yield from cards(row for row in catalog().values() if row.room == room)
 
 
 def gallery():
-    """A dozen methods for the first page: one of each room, then a second one, until there are enough."""
-    by_room = ([row for row in catalog().values() if row.room == room] for room in ROOMS)
-    turns = itertools.chain.from_iterable(itertools.zip_longest(*by_room))
+    """A dozen methods for the first page: one of each subpackage, then a second one, until there are enough."""
+    grouped = ([row for row in catalog().values() if row.room == room] for room in SUBPACKAGES)
+    turns = itertools.chain.from_iterable(itertools.zip_longest(*grouped))
     yield from cards(itertools.islice(filter(None, turns), 12))
 
 
@@ -278,7 +274,7 @@ def has_interval(claim):
 
 
 def interface():
-    """What each room offers, by the modules that have it; then what else there is in `parts`."""
+    """What each subpackage offers, by the modules that have it; then what else there is in `parts`."""
     seen = set()
     for place in PLACES:
         yield f"\n## {place.__name__}\n\n{place.__doc__}\n"

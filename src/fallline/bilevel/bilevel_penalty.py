@@ -296,6 +296,20 @@ def bilevel_penalty(
     recorded.
 
     **Raises:** `InputError` for values out of range.
+
+    **Example:** The lower level gives y = x, so the upper objective is least at x = 1. The penalty leaves a bias of
+    order σ.
+
+    ```pycon
+    >>> import jax.numpy as jnp
+    >>> import fallline as fl
+    >>> upper = lambda x, y: (x**2 + (y - 2) ** 2) / 2
+    >>> lower = lambda x, y: (y - x) ** 2 / 2
+    >>> solver = fl.bilevel.bilevel_penalty(0.1, sigma=0.02, decay=0)
+    >>> x, y = fl.minimize(fl.bilevel.Bilevel(upper, lower), (jnp.array(0.0), jnp.array(0.0)), solver).x
+    >>> print(f"x = {x:.2f}, y = {y:.2f}")
+    x = 0.99, y = 1.01
+    ```
     """
     _check(step_size, sigma, decay, lower_step_size, averaging)
     check_count("lower_steps", lower_steps, 1)

@@ -221,6 +221,19 @@ def bo_rep(
     ends at its step limit. The state has `hypergradient_norm`, that of the averaged gradient, which can be recorded.
 
     **Raises:** `InputError` for values out of range; with the problem, for a set of y.
+
+    **Example:** The lower level gives y = x, so the upper objective is least at x = 1.
+
+    ```pycon
+    >>> import jax.numpy as jnp
+    >>> import fallline as fl
+    >>> upper = lambda x, y: (x**2 + (y - 2) ** 2) / 2
+    >>> lower = lambda x, y: (y - x) ** 2 / 2
+    >>> x0 = jnp.array(0.0), jnp.array(0.0)
+    >>> x, y = fl.minimize(fl.bilevel.Bilevel(upper, lower), x0, fl.bilevel.bo_rep(0.003), key=0).x
+    >>> print(f"x = {x:.1f}, y = {y:.1f}")
+    x = 1.0, y = 1.0
+    ```
     """
     check_positive("step_size", step_size)
     check_fraction("momentum", momentum)

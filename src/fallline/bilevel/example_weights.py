@@ -105,7 +105,7 @@ class ExampleWeights(Result):
     def __str__(self) -> str:
         lines = [
             f"{len(self.doubted)} of {len(self.weights)} examples are doubted",
-            f"right on trusted rows that were held out: {self.accuracy:.0%} of {self.trusted_rows}",
+            f"accuracy on held-out trusted rows: {self.accuracy:.0%} of {self.trusted_rows}",
             f"  without weights {self.plain_accuracy:.0%}, from the trusted rows alone {self.trusted_accuracy:.0%}",
         ]
         return self.summary(*lines)
@@ -136,7 +136,7 @@ def example_weights(X: Any, y: Any, trusted: tuple[Any, Any], *, key: Array | in
     rows = _rows("X", X)
     few, few_y = trusted if isinstance(trusted, tuple | list) and len(trusted) == 2 else (None, None)
     if few is None or few_y is None:
-        raise InputError("trusted", type(trusted).__name__, "a pair (X, y): rows and their right classes")
+        raise InputError("trusted", type(trusted).__name__, "a pair (X, y): rows and their true classes")
     few = _rows("trusted[0]", few, rows.shape[1])
     classes, labels = np.unique(_classes("y", y, len(rows)), return_inverse=True)
     known = _classes("trusted[1]", few_y, len(few))

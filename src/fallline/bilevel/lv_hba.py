@@ -168,6 +168,20 @@ def lv_hba(
     A step takes 1 gradient of f, 3 of g and h, and a projection onto C. The state has `moved` and `multipliers`.
 
     **Raises:** `InputError` for values out of range.
+
+    **Example:** The lower level wants y = 3 but must keep y ≤ x. So y = x, and the upper objective is least at x = 1.
+
+    ```pycon
+    >>> import jax.numpy as jnp
+    >>> import fallline as fl
+    >>> from fallline.bilevel.polyhedra import HalfSpace
+    >>> upper = lambda x, y: (x**2 + (y - 2) ** 2) / 2
+    >>> lower = lambda x, y: (y - 3) ** 2 / 2
+    >>> problem = fl.bilevel.CoupledBilevel(upper, lower, HalfSpace([-1.0, 1.0], 0.0))
+    >>> x, y = fl.minimize(problem, (jnp.array(0.0), jnp.array(0.0)), fl.bilevel.lv_hba(), steps=20_000).x
+    >>> print(f"x = {x:.1f}, y = {y:.1f}")
+    x = 1.0, y = 1.0
+    ```
     """
     numbers = {
         "step_size": step_size,

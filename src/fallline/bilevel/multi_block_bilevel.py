@@ -319,6 +319,21 @@ def multi_block_bilevel(
     `hypergradient_norm`, ‖z‖, which can be recorded.
 
     **Raises:** `InputError` for values out of range; with the problem, for more blocks than it has.
+
+    **Example:** Block i has the solution yᵢ = x + cᵢ. The mean of yᵢ² is least where x is minus the mean of c.
+
+    ```pycon
+    >>> import jax.numpy as jnp
+    >>> import fallline as fl
+    >>> c = jnp.linspace(1.0, 3.0, 20)[:, None]  # 20 blocks of one row each
+    >>> upper = lambda x, y: y**2 / 2
+    >>> lower = lambda x, y, rows: jnp.mean((y - x - rows) ** 2) / 2
+    >>> problem = fl.bilevel.BilevelBlocks(upper, lower, lower_data=c)
+    >>> solver = fl.bilevel.multi_block_bilevel(0.005, blocks=10)
+    >>> x, y = fl.minimize(problem, (0.0, jnp.zeros(20)), solver, steps=3000, key=0).x
+    >>> print(f"{x:.1f}")
+    -2.0
+    ```
     """
     check_positive("step_size", step_size)
     if blocks is not None:

@@ -255,6 +255,19 @@ def consensus_based_optimization(
     compare runs with several keys.
 
     **Raises:** `InputError` for values out of range; a warning where the noise is so large that the cloud grows.
+
+    **Example:** Rastrigin's function has a local minimum near every integer point. This one has its global minimum at
+    (1, 1).
+
+    ```pycon
+    >>> import jax.numpy as jnp
+    >>> import fallline as fl
+    >>> rastrigin = lambda x: jnp.sum((x - 1) ** 2 + 10 * (1 - jnp.cos(2 * jnp.pi * (x - 1))))
+    >>> solver = fl.blackbox.consensus_based_optimization(spread=3.0)
+    >>> solution = fl.minimize(fl.blackbox.simulator(rastrigin), jnp.array([-2.0, 3.0]), solver, steps=300, key=0)
+    >>> print(solution.x.round(2))
+    [1. 1.]
+    ```
     """
     for name, number in {"step_size": step_size, "spread": spread, "drift": drift}.items():
         check_positive(name, number)

@@ -112,6 +112,15 @@ def search(
 
     **Raises:** `InputError` where an argument cannot be used, where the function fails, where it does not return a real
     number, and where it has none at any point of the first clouds.
+
+    **Example:** The function may be any Python code.
+
+    ```pycon
+    >>> import fallline as fl
+    >>> step = lambda x: abs(x[0] - 2) + (0 if x[1] > 1 else 5) + abs(x[1] - 3)
+    >>> print(fl.blackbox.search(step, lower=[0, 0], upper=[5, 5]).x.round(1))
+    [2. 3.]
+    ```
     """
     clock = time.perf_counter()
     if not callable(value):

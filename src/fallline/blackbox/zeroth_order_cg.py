@@ -184,6 +184,18 @@ def zeroth_order_cg(step_size: float | None = None, *, estimator: Differences = 
     `record=("value", "gap")` shows how far from a solution the run is, as far as the estimates tell.
 
     **Raises:** `InputError` for values out of range; a run raises it for an initial point outside of the set.
+
+    **Example:** The point of the unit square nearest to (2, 0.3), from function values alone.
+
+    ```pycon
+    >>> import jax.numpy as jnp
+    >>> import fallline as fl
+    >>> distance = lambda x: jnp.sum((x - jnp.array([2.0, 0.3])) ** 2)
+    >>> problem = fl.blackbox.simulator(distance, within=fl.constrained.Box(0, 1))
+    >>> solver = fl.blackbox.zeroth_order_cg(estimator=fl.blackbox.forward_differences(directions=100))
+    >>> print(fl.minimize(problem, jnp.zeros(2), solver, key=0).x.round(1))
+    [1.  0.3]
+    ```
     """
     if step_size is not None:
         check_positive("step_size", step_size)

@@ -152,6 +152,18 @@ def power_k_means(s0: float = -1.0, *, eta: float = 1.05, anneal_every: int = 1,
     their value, gradient and surrogate, and the next update. The run ends by the method's own test.
 
     **Raises:** `InputError` for values out of range.
+
+    **Example:** Three clusters around 0, 5 and 10, with all initial centers in the first one.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> noise = np.random.default_rng(0).normal(0, 0.3, (300, 1))
+    >>> points = np.repeat([[0.0], [5.0], [10.0]], 100, axis=0) + noise
+    >>> solution = fl.minimize(fl.clustering.KMeans(points), points[:3], fl.clustering.power_k_means())
+    >>> print(sorted(round(float(center)) for center in solution.x[:, 0]))
+    [0, 5, 10]
+    ```
     """
     for name, power in {"s0": s0, "s_min": s_min}.items():
         _check_between(name, power, -math.inf, 0.0)

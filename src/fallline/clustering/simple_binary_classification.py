@@ -73,6 +73,17 @@ def simple_binary_classification(
     **Returns:** a fitted `SimpleBinaryClassifier`, an estimator of scikit-learn: `predict`, `transform`, `score`.
 
     **Raises:** `InputError` for data and numbers that cannot be used.
+
+    **Example:** Classify wines, each reduced to 200 bits.
+
+    ```pycon
+    >>> from sklearn.datasets import load_wine
+    >>> import fallline as fl
+    >>> X, y = load_wine(return_X_y=True)
+    >>> classifier = fl.clustering.simple_binary_classification(X[::2], y[::2], standardize=True)
+    >>> print(f"test accuracy {classifier.score(X[1::2], y[1::2]):.2f}")
+    test accuracy 0.94
+    ```
     """
     rows = len(points := as_float64("X", X, "a real array of shape (n, d)", ndim=2))
     if standardize is not None:

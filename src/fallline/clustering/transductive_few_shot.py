@@ -135,6 +135,21 @@ def transductive_few_shot(
     It can be used under `jit` and `vmap`, there with `classes`. A traced `X` or `center` is taken as it is.
 
     **Raises:** `InputError` for data and numbers that cannot be used, and a class without a labeled point.
+
+    **Example:** Label 178 wines from three labeled ones of each class.
+
+    ```pycon
+    >>> import numpy as np
+    >>> from sklearn.datasets import load_wine
+    >>> import fallline as fl
+    >>> X, y = load_wine(return_X_y=True)
+    >>> known = np.concatenate([np.flatnonzero(y == k)[:3] for k in range(3)])
+    >>> labels = np.full(len(y), -1)
+    >>> labels[known] = y[known]
+    >>> result = fl.clustering.transductive_few_shot(X, labels)
+    >>> print(f"accuracy {np.mean(result.labels == y):.2f}")
+    accuracy 0.94
+    ```
     """
     points = as_floats("X", X, expected := "a real array of shape (n, d)", ndim=2)
     n, d = points.shape

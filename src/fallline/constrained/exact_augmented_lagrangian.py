@@ -307,6 +307,17 @@ def exact_augmented_lagrangian(
 
     **Raises:** `InputError` for numbers outside these ranges, and for a problem that is not `Constrained`. A run
     diverges with a message that names them where constraints depend on each other.
+
+    **Example:** Minimize x₀ + x₁ on the circle x₀² + x₁² = 2.
+
+    ```pycon
+    >>> import jax.numpy as jnp
+    >>> import fallline as fl
+    >>> problem = fl.constrained.Constrained(jnp.sum, lambda x: x @ x - 2)
+    >>> solution = fl.minimize(problem, jnp.array([-2.0, -0.5]), fl.constrained.exact_augmented_lagrangian())
+    >>> print(solution.x.round(2), solution.success)
+    [-1. -1.] True
+    ```
     """
     check_choice("inner", inner, INNER)
     check_positive("tolerance", tolerance)

@@ -178,6 +178,18 @@ def model_function_cg(
 
     **Raises:** `InputError` for values out of range; with a problem, where its initial point is outside of the set, and
     where a model oracle leaves the set or finds a point that is worse.
+
+    **Example:** Least squares in an L1 ball: the solution is sparse.
+
+    ```pycon
+    >>> import jax.numpy as jnp
+    >>> import fallline as fl
+    >>> objective = lambda x: jnp.sum((x - jnp.array([2.0, 1.5, 0.1])) ** 2)
+    >>> problem = fl.constrained.Smooth(objective, fl.constrained.L1Ball(1.0))
+    >>> solution = fl.minimize(problem, jnp.zeros(3), fl.constrained.model_function_cg())
+    >>> print(solution.x.round(2))
+    [0.75 0.25 0.  ]
+    ```
     """
     if smoothness is not None:
         check_positive("smoothness", smoothness)

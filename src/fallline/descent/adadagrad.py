@@ -340,6 +340,21 @@ def adadagrad(
 
     **Raises:** `InputError` for values out of range, a batch of more examples than there are, an update that needs more
     than a gradient, or two learning rates.
+
+    **Example:** Linear regression with noisy labels. The batch grows from 8 examples as the gradient sinks into its
+    noise.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> rng = np.random.default_rng(0)
+    >>> X = rng.normal(size=(1000, 2))
+    >>> y = X @ [2.0, -1.0] + 0.3 * rng.normal(size=1000)
+    >>> problem = fl.FiniteSum(lambda w, batch: (batch[0] @ w - batch[1]) ** 2, (X, y), batch_size=8)
+    >>> solution = fl.minimize(problem, np.zeros(2), fl.descent.adadagrad(batch_size=8), steps=100, key=0)
+    >>> print(solution.x.round(1), "final batch size", solution.state.batch_size)
+    [ 2. -1.] final batch size 1000
+    ```
     """
     check_flag("replace", replace)
     rule = checked_test(test)

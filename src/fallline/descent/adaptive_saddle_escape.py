@@ -280,6 +280,21 @@ def adaptive_saddle_escape(
     - `beta`: by default 1 − η^(2/3); `burn_in`: by default ⌈ln 100 / (1 − β)⌉, at most 10,000.
 
     **Raises:** `InputError` for values out of range, and for a schedule without `beta`. Warns if r is not above η.
+
+    **Example:** Start on the saddle of x₀² + (x₁² − 1)², with almost no gradient noise in the direction of negative
+    curvature. The run ends at a minimum, where |x₁| = 1.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> noise = np.random.default_rng(0).normal(size=(500, 2)) * [1, 1e-3]
+    >>> loss = lambda x, z: x[0] ** 2 + (x[1] ** 2 - 1) ** 2 + z @ x
+    >>> problem = fl.FiniteSum(loss, np.concatenate([noise, -noise]), batch_size=1)
+    >>> solver = fl.optimizer(fl.descent.adaptive_saddle_escape, learning_rate=0.003)
+    >>> solution = fl.minimize(problem, np.zeros(2), solver, steps=3000, stop=None, key=0)
+    >>> print(f"{abs(solution.x[1]):.1f}")
+    1.0
+    ```
     """
     _check_steps({"learning_rate": learning_rate, "big_learning_rate": big_learning_rate}, t_thresh)
     if beta is None:

@@ -147,6 +147,15 @@ def batch_size_learning_rates(
     All numbers but `parameters` and `examples` may be traced.
 
     **Raises:** `InputError` for a batch size below 1 or above N, λ₁ that is not positive, negative σ² or s₁.
+
+    **Example:** The largest stable learning rate of SGD grows with the batch size, up to 2/λ₁ = 0.2.
+
+    ```pycon
+    >>> import fallline as fl
+    >>> prediction = fl.descent.batch_size_learning_rates([4, 64, 1024], largest=10.0, variance=0.1, parameters=10_000)
+    >>> print(*(f"{rate:.3f}" for rate in prediction.learning_rate))
+    0.063 0.173 0.198
+    ```
     """
     check_count("parameters", parameters, 1)
     if examples is not None:

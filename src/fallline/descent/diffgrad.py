@@ -132,6 +132,17 @@ def diffgrad(
     decay chain `optax.add_decayed_weights` after `scale_by_diffgrad`.
 
     **Raises:** `InputError` for values out of range.
+
+    **Example:** It is an Optax transformation: use it in your own training loop, or in `minimize`.
+
+    ```pycon
+    >>> import jax.numpy as jnp
+    >>> import fallline as fl
+    >>> loss = lambda x: jnp.sum((x - jnp.array([1.0, -2.0])) ** 2)
+    >>> solver = fl.optimizer(fl.descent.diffgrad, learning_rate=0.1)
+    >>> print(fl.minimize(loss, jnp.zeros(2), solver).x.round(2))
+    [ 1. -2.]
+    ```
     """
     check_rate("learning_rate", learning_rate)
     check_nonnegative("weight_decay", weight_decay)

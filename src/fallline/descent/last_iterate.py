@@ -196,6 +196,17 @@ def last_iterate(
     `optax.inject_hyperparams` needs `static_args=("prox",)`, because it takes any callable for a schedule.
 
     **Raises:** `InputError` as these two do.
+
+    **Example:** The median minimizes the mean absolute deviation. The last iterate of SGD finds it without averaging.
+
+    ```pycon
+    >>> import jax.numpy as jnp
+    >>> import fallline as fl
+    >>> problem = fl.FiniteSum(lambda x, batch: jnp.abs(x - batch), jnp.linspace(0, 2, 101) ** 2, batch_size=8)
+    >>> solver = fl.optimizer(fl.descent.last_iterate(0.5, steps=5000))
+    >>> print(f"{fl.minimize(problem, 0.0, solver, steps=5000, key=0).x:.1f}")
+    1.0
+    ```
     """
     schedule = last_iterate_schedule(
         learning_rate=learning_rate,

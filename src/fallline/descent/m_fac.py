@@ -142,6 +142,18 @@ def m_fac(
     of the parameters to the gradient before it enters the window, as the official code does.
 
     **Raises:** `InputError` as `scale_by_m_fac`.
+
+    **Example:** A quadratic in 20 variables with curvatures from 1 to 100, preconditioned by the last 10 gradients.
+
+    ```pycon
+    >>> import jax.numpy as jnp
+    >>> import fallline as fl
+    >>> loss = lambda x: jnp.sum(jnp.logspace(0, 2, 20) * (x - 1) ** 2) / 2
+    >>> solver = fl.optimizer(fl.descent.m_fac(10.0, m=10))
+    >>> solution = fl.minimize(loss, jnp.zeros(20), solver, steps=3000)
+    >>> print(f"{loss(jnp.zeros(20)):.0f} -> {solution.value:.2f}")
+    230 -> 0.00
+    ```
     """
     check_rate("learning_rate", learning_rate)
     check_nonnegative("weight_decay", weight_decay)

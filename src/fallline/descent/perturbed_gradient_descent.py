@@ -147,6 +147,17 @@ def perturbed_gradient_descent(
     The run ends by the method's own test, at the point before the last perturbation.
 
     **Raises:** `InputError` for numbers that are not positive.
+
+    **Example:** The origin is a saddle point, where plain gradient descent would stay. The minima are at (0, ±1).
+
+    ```pycon
+    >>> import jax.numpy as jnp
+    >>> import fallline as fl
+    >>> loss = lambda x: x[0] ** 2 + (x[1] ** 2 - 1) ** 2
+    >>> solution = fl.minimize(loss, jnp.zeros(2), fl.descent.perturbed_gradient_descent(0.1), key=0)
+    >>> print(abs(solution.x).round(2), solution.success)
+    [0. 1.] True
+    ```
     """
     check_positive("step_size", step_size)
     check_positive("radius", radius)

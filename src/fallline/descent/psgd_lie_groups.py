@@ -206,6 +206,17 @@ def psgd_lie_groups(
     **Arguments:** as for `scale_by_psgd`; `learning_rate` η, a number or a schedule.
 
     **Raises:** `InputError` as `scale_by_psgd`.
+
+    **Example:** A quadratic with condition number 10⁴. The preconditioner learns the scales.
+
+    ```pycon
+    >>> import jax.numpy as jnp
+    >>> import fallline as fl
+    >>> loss = lambda x: jnp.sum(jnp.array([0.01, 1.0, 100.0]) * (x - 1) ** 2) / 2
+    >>> solver = fl.optimizer(fl.descent.psgd_lie_groups, learning_rate=0.1, clip=1.0)
+    >>> print(fl.minimize(loss, jnp.zeros(3), solver, key=0).x.round(2))
+    [1. 1. 1.]
+    ```
     """
     check_rate("learning_rate", learning_rate)
     return optax.chain(

@@ -157,6 +157,19 @@ def rapgrad_rapdual(
     the norm of the gradient mapping; for a `MultiBlock` it includes the error of the constraint.
 
     **Raises:** `InputError` for values out of range, another kind of problem, and an option of the other method.
+
+    **Example:** Least squares with a mildly non-convex penalty, one example at a time.
+
+    ```pycon
+    >>> import jax.numpy as jnp
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> X = np.random.default_rng(0).normal(size=(50, 2))
+    >>> loss = lambda w, batch: (batch[0] @ w - batch[1]) ** 2 + 0.01 * jnp.sum(w**2 / (1 + w**2))
+    >>> problem = fl.FiniteSum(loss, (X, X @ [2.0, -1.0]))
+    >>> print(fl.minimize(problem, np.zeros(2), fl.descent.rapgrad_rapdual(), steps=100, key=0).x.round(2))
+    [ 2. -1.]
+    ```
     """
     check_moduli(mu, smoothness)
     check_flag("warm_start", warm_start)

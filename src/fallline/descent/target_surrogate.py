@@ -350,6 +350,18 @@ def target_surrogate(
       `"logits"`, with the classes on the last axis.
 
     **Raises:** `InputError` for values out of range, and for an inner solver of another kind.
+
+    **Example:** Linear regression from three gradients of the loss, each reused for up to 20 steps of the model.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> X = np.random.default_rng(0).normal(size=(100, 2))
+    >>> model, loss = lambda w, X: X @ w, lambda z, y: (z - y) ** 2 / 2
+    >>> problem = fl.descent.TargetLoss(model, loss, (X, X @ [2.0, -1.0]))
+    >>> print(fl.minimize(problem, np.zeros(2), fl.descent.target_surrogate(1.0), steps=3).x.round(2))
+    [ 2. -1.]
+    ```
     """
     check_positive("step_size", step_size)
     check_choice("mirror", mirror, MIRRORS)

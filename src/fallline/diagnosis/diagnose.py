@@ -55,9 +55,9 @@ def diagnose(
       its present state. Without a state it begins anew. Without an optimizer there are no trials, and no all-clear.
     - `steps`: the length of each trial; 0 for none. By default 50, and 25 above 200,000 parameters.
     - `eigenvalues`: how many of the Hessian's largest ones to compute.
-    - `layer_curvature`: also find the largest and smallest curvature of each layer, for 30 products a layer.
+    - `layer_curvature`: also find the largest and smallest curvature of each layer, by 30 Hessian products a layer.
     - `max_grad_norm`: the norm to which your loop clips gradients, as the Hugging Face `Trainer` does to 1.
-    - `key`: a key of `jax.random`, or a seed, for dropout.
+    - `key`: a JAX PRNG key or an integer seed, for dropout.
     - `seconds`: a time limit. After it, or after the first Ctrl-C, the diagnosis has what is known so far.
     - `progress`: a bar on stderr; `"auto"` shows it in a terminal after a second.
 
@@ -65,6 +65,20 @@ def diagnose(
 
     **Raises:** `InputError` for fewer than three batches, for a loss that fails, is no scalar, or is not finite on a
     batch, and for the optimizer or the state of another model.
+
+    **Example:** A linear model whose learning rate is far too small.
+
+    ```pycon
+    >>> import jax.numpy as jnp
+    >>> import numpy as np
+    >>> import optax
+    >>> import fallline as fl
+    >>> X = np.random.default_rng(0).normal(size=(20, 32, 4)).astype(np.float32)
+    >>> batches = [(x, x @ np.float32([1, -2, 3, 0])) for x in X]
+    >>> loss = lambda w, batch: jnp.mean((batch[0] @ w - batch[1]) ** 2)
+    >>> print(fl.diagnose(loss, jnp.full(4, 0.5), batches, optax.sgd(1e-4)).verdict)
+    learning rate too low
+    ```
     """
     clock = time.perf_counter()
     _check(steps, eigenvalues, seconds, progress)

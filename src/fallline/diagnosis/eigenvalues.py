@@ -43,6 +43,18 @@ def top_eigenvalues(
     and `products` counts the products. Equal eigenvalues appear once.
 
     **Raises:** `InputError` as `diagnose` does, and for an optimizer without a diagonal preconditioner or a state.
+
+    **Example:**
+
+    ```pycon
+    >>> import jax.numpy as jnp
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> loss = lambda w, curvatures: jnp.sum(curvatures * w**2) / 2
+    >>> result = fl.diagnosis.top_eigenvalues(loss, jnp.ones(4), [jnp.array([1.0, 2.0, 5.0, 10.0])], count=2)
+    >>> print(np.round(result.largest, 1))
+    [10.  5.]
+    ```
     """
     check_count("count", count, 1)
     check_positive("tolerance", tolerance)

@@ -43,7 +43,7 @@ class Monitor:
     fl.minimize(problem, x0, solver, callback=fl.Monitor(log=print))  # which knows loss and optimizer
     ```
 
-    Now and then a call measures: two gradients and a product or two with the Hessian. All other calls return at once.
+    Now and then a call measures: two gradients and one or two Hessian–vector products. All other calls return at once.
     The first measurement compiles this and takes twenty products. Its time (`compiling`) is no part of the share; what
     `log` takes is. Weights, gradients, buffers and random generators stay as they were.
 
@@ -52,9 +52,9 @@ class Monitor:
     - `share`: the largest part of the training's time that is spent here.
     - `log`: called with a dictionary at each measurement: `print`, the `log` of an experiment tracker, or
       `fallline.report.live_page("folder")`. All of them are in `rows`.
-    - `steps`: how many steps were made before, for a training that goes on after a restart.
+    - `steps`: how many steps were made before, for a training that resumes after a restart.
 
-    A row has `step`, `seconds`, the `loss` of a batch, `noise` (of its gradient, relative to the slope, both squared),
+    A row has `step`, `seconds`, the `loss` of a batch, `noise` (of its gradient, relative to its mean, both squared),
     `curvature` (the largest eigenvalue of the Hessian) and `edge` (the learning rate over the largest stable one). The
     last two follow the training by one step of the power method a measurement; `noise` is a mean over ten. The
     power method finds the eigenvalue of the largest size: near a saddle both may be negative. The optimizer's rates are
@@ -182,7 +182,7 @@ class Monitor:
 
 @jax.jit
 def _scatter(first: Array, second: Array) -> tuple[Array, Array]:
-    """Estimates of the squared slope and of the noise, from the gradients of two batches."""
+    """Estimates of the squared gradient and of the noise, from the gradients of two batches."""
     return jnp.vdot(first, second), jnp.sum((first - second) ** 2) / 2
 
 

@@ -142,7 +142,7 @@ class Diagnosis:
 
     @property
     def noise_ratio(self) -> float:
-        """`noise` over `signal`; infinite where no slope can be told from the noise."""
+        """`noise` over `signal`; infinite where no gradient can be told from the noise."""
         return measuring.noise_ratio(self.signal, self.noise)
 
     def as_dict(self) -> dict[str, Any]:
@@ -159,7 +159,7 @@ class Diagnosis:
     def table(self) -> list[tuple[str, str]]:
         """The numbers in words: name and value."""
         ratio = self.noise_ratio
-        noise = "no slope left above it" if np.isinf(ratio) else f"{ratio:.3g} times the slope, squared"
+        noise = "no gradient left above it" if np.isinf(ratio) else f"{ratio:.3g} times the squared gradient"
         rows = [("loss", str(self.loss)), (f"noise of a batch of {self.batch_size}", noise)]
         if self.dependence is not None:
             rows.insert(1, ("with shuffled labels", f"{self.dependence} higher"))
@@ -183,7 +183,7 @@ class Diagnosis:
             rows.append(("along negative curvature", f"the loss falls by {self.descent}" if falls else "no gain"))
         if self.kinks is not None:
             said = f"{self.kinks:,}, each counted once for each example: the curvature does not describe them"
-            rows.append(("units on their kink", said if self.kinks else "none: the curvature holds"))
+            rows.append(("units on their kink", said if self.kinks else "none: the curvature is valid"))
         for name, trial in self.trials.items():
             rows.append((f"loss {name}" if not trial.steps else f"{trial.steps} steps, {name}", str(trial.loss)))
         for name, trial in self.revived.items():

@@ -44,7 +44,7 @@ __all__ = ["blocking_layer", "dead", "decay", "heavy_decay", "noise", "slow"]
 
 
 def blocking_layer(found: Diagnosis) -> LayerReport | None:
-    """A dead layer, if nothing can be learned past it: no slope is left, or none that depends on the inputs.
+    """A dead layer, if nothing can be learned past it: no gradient is left, or none that depends on the inputs.
 
     Layers behind a dead one still have slopes, as biases do; then the loss shows that they are of no use.
     """
@@ -116,7 +116,7 @@ def _from_new_weights(found: Diagnosis) -> list[Finding]:
 def _is_noisy(found: Diagnosis) -> bool:
     """Whether to blame the batch where a larger batch and a smaller rate would both help.
 
-    On a plateau noise hides the slope with any batch. Then a small batch is the cheaper one to change.
+    On a plateau noise hides the gradient with any batch. Then a small batch is the cheaper one to change.
     """
     return found.noise_ratio >= NOISY / 4 if found.batch_size < USUAL_BATCH else NOISY <= found.noise_ratio < np.inf
 
@@ -161,7 +161,7 @@ def _cause(found: Diagnosis, said: str, is_noise: bool, value: float, threshold:
         name = "learning rate too high"
     else:
         ratio, advice = found.noise_ratio, "enlarge the batch, or lower the learning rate"
-        effect = "hides the slope" if ratio == np.inf else f"is {ratio:.3g} times the slope, squared"
+        effect = "hides the gradient" if ratio == np.inf else f"is {ratio:.3g} times the squared gradient"
         said, name = f"{said}, and the noise of a batch of {found.batch_size} {effect}", "batch too small"
     if any(layer.dead for layer in found.layers):
         advice += "; dead units come back only with new weights"
@@ -183,7 +183,7 @@ def decay(found: Diagnosis) -> list[Finding]:
     if not helps(found, NO_DECAY, MATTERS / 2):
         return []
     gain = found.trials[NO_DECAY].gain
-    said = f"weight decay acts like a penalty of {found.penalty:.2g} beside a loss of {found.loss}"
+    said = f"weight decay acts like a penalty of {found.penalty:.2g}, against a loss of {found.loss}"
     said += f"; without it the loss is {gain} lower after {found.steps} steps"
     advice = "lower the weight decay, ten times"
     return [Finding("too much weight decay", said, advice, gain.value, MATTERS / 2 * scale_of(found), MEASURED)]

@@ -105,6 +105,17 @@ def alice(
       distributions finite; and `callback`, `checkpoint` and `progress` of `minimize`.
 
     **Raises:** `InputError` for samples and numbers that cannot be used; `RunError` if the training diverges.
+
+    **Example:** Learn a Gaussian with mean (3, −2), and sample from the generator.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> x = np.random.default_rng(0).normal([3.0, -2.0], 0.5, size=(1000, 2))
+    >>> model = fl.inference.alice(x, width=16, steps=300)
+    >>> print(model.sample(1000).mean(axis=0).round())
+    [ 3. -2.]
+    ```
     """
     x, d, k, networks = _prepare(x, latent, width, hidden, key)
     check_nonnegative("weight_x", weight_x)

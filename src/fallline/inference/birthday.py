@@ -88,6 +88,18 @@ def diversity(
     more than real data might have.
 
     **Raises:** `InputError` for samples that cannot be used, such as fewer than 10 different real ones.
+
+    **Example:** A generator that has collapsed onto 500 different samples.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> rng = np.random.default_rng(0)
+    >>> real, modes = rng.normal(size=(1000, 16)), rng.normal(size=(500, 16))
+    >>> result = fl.inference.diversity(rng.choice(modes, 1000), real)
+    >>> print(f"{result.at_least:.0f} to {result.at_most:.0f} different samples")
+    463 to 525 different samples
+    ```
     """
     generated, real = two_samples(2, wide=True, generated=generated, real=real)
     check_fraction("quantile", quantile)

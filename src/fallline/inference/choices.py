@@ -309,10 +309,10 @@ def _check_strategy(site: str, how: str, law: Any) -> None:
         fits, reason = law.has_enumerate_support and not law.event_shape, "it has no finite list of values"
     elif how == "mvd":
         fits = isinstance(law, (laws.Normal, laws.BernoulliProbs, laws.BernoulliLogits))
-        reason = "there are rules for Bernoulli and normal laws only"
+        reason = "there are rules for Bernoulli and normal distributions only"
     else:
         fits = not isinstance(law, laws.Delta) and (law.support.is_discrete or not is_traced(law.support))
         reason = "its support may move with the parameters, which the score does not see"
     if not fits:
-        got = f"{how!r} for a site with the law {type(law).__name__}"
+        got = f"{how!r} for a site with the distribution {type(law).__name__}"
         raise InputError(f"strategies[{site!r}]", got, f"another strategy: {reason}")

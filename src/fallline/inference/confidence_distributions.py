@@ -78,10 +78,19 @@ def confidence_distributions(
     family, or not independent.
 
     **Raises:** `InputError` for observations that the family cannot have, or a sample that leaves its spread unknown.
+
+    **Example:** A 90% prediction interval for the next of five measurements.
+
+    ```pycon
+    >>> import fallline as fl
+    >>> prediction = fl.inference.confidence_distributions([9.8, 10.4, 10.1, 9.6, 10.3])
+    >>> print("{:.2f} to {:.2f}".format(*prediction.interval(0.9)))
+    9.25 to 10.83
+    ```
     """
     if hasattr(y, "columns"):  # each of its rows would be taken for a record
         raise InputError("y", f"a table of shape {y.shape}", "one of its columns")
-    y = np.atleast_1d(inputs.as_float64("y", y, "a record of numbers, of shape (n,) or (…, n)"))
+    y = np.atleast_1d(inputs.as_float64("y", y, "a sample of numbers, of shape (n,) or (…, n)"))
     check_choice("family", family, _FAMILIES)
     known = {name: value for name, value in {"sigma": sigma, "trials": trials}.items() if value is not None}
     for name, owner in (("sigma", "normal"), ("trials", "binomial")):
@@ -96,7 +105,7 @@ def confidence_distributions(
         doubts = {family: min(_fit_of_family(y, laws[2], random), _fit_of_spread(y, laws[2])), "independent": _order(y)}
         for what, p in doubts.items():
             if p < _UNLIKELY:
-                warn(f"y: the record does not look {what} (p = {p:.1g}), so its intervals may not hold")
+                warn(f"y: the sample does not look {what} (p = {p:.1g}), so its intervals may undercover")
     if futures is not None:
         laws = [law.dist(*(np.repeat(np.expand_dims(a, -1), int(futures), -1) for a in law.args)) for law in laws]
     return Predictive(laws[0], exact=laws[1], plug_in=Predictive(laws[2]))
@@ -106,7 +115,7 @@ def _normal(y: Any, random: np.random.Generator, size: Any, sigma: Any = None) -
     n, mean, norm = y.shape[-1], y.mean(-1), scipy.stats.norm
     if sigma is None:
         if not np.ptp(y, axis=-1).all():
-            raise InputError("y", f"a record of {n} without two numbers that differ", "more of them, or `sigma`")
+            raise InputError("y", f"a sample of {n} without two numbers that differ", "more of them, or `sigma`")
         sigma = y.std(-1, ddof=1)
         sigmas = sigma * np.sqrt((n - 1) / random.chisquare(n - 1, size))
         exact = scipy.stats.t(n - 1, mean, sigma * np.sqrt(1 + 1 / n))

@@ -30,7 +30,7 @@ from .regression import Regression, regression
 
 __all__ = ["TOO_SHORT", "Backtest", "Forecast", "backtest", "forecast", "lagged"]
 
-TOO_SHORT = "The record is too short to try ten such forecasts in its own past."
+TOO_SHORT = "The series is too short for a backtest with ten such forecasts."
 _GROWTH = 10  # a fitted model that explodes is followed until it has multiplied a shock by this
 _WILD = 100  # a draw is left out if its response to a shock gets this many times as large as the fitted model's
 _ORIGINS, _DRAWS = 200, 2000  # the most forecasts of a backtest, and the draws of each
@@ -153,6 +153,17 @@ def forecast(
 
     **Raises:** `InputError` for a time series that is too short or has no noise, and for more steps than a series that
     explodes allows. Within that horizon a warning says that it explodes.
+
+    **Example:** A 90% prediction interval for each of the next two values of a noisy linear trend.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> y = 10 + 2 * np.arange(30) + np.random.default_rng(0).normal(size=30)
+    >>> low, high = fl.inference.forecast(y, steps=2).interval(0.9)
+    >>> print(low.round(), high.round())
+    [68. 70.] [71. 74.]
+    ```
     """
     y, steps, lags = _checked(y, steps, lags)
     check_flag("bootstrap", bootstrap)
@@ -165,9 +176,9 @@ def forecast(
     if (wild := 1 - len(futures.means) / draws) >= 0.001:
         notes.append(f"{wild:.1%} of the draws explode within {steps} steps, and are left out.")
     if y.min() >= 0 and (below := futures.cdf(np.zeros(steps)).max()) > 0.05:
-        notes.append(f"The record is never negative, the forecast up to {below:.0%} of the time: try its square roots.")
+        notes.append(f"The series is never negative, the forecast up to {below:.0%} of the time: try its square roots.")
     if not bootstrap and steps > max(1, len(y) / 20) and _may_wander(fit, lags, terms):
-        notes.append("This may be a random walk. Later steps then hold too seldom, except with `bootstrap=True`.")
+        notes.append("This may be a random walk. Later steps then undercover, except with `bootstrap=True`.")
     if fit.residuals.std() > 3 * column_scales(fit.residuals).scale:
         place = lags[-1] + np.argmax(np.abs(fit.residuals))
         notes.append(f"Outliers, such as y[{place}], set the width of the intervals: replace them, or take logarithms.")
@@ -195,14 +206,14 @@ class Backtest:
         for name, held, length in (("step 1", self.held[0], 1), ("the total", self.held[-1], steps)):
             trials = self.forecasts if length == 1 else 2 * self.forecasts // length
             if scipy.special.bdtr(round(held * trials), trials, self.level) < _FAILED and held < self.level - 0.05:
-                return f"in the record's past, {100 * self.level:g}% intervals for {name} held {held:.0%}"
+                return f"in the backtest, {100 * self.level:g}% intervals for {name} covered {held:.0%}"
         return ""
 
     def __str__(self) -> str:
         if self.forecasts < 10:
             return TOO_SHORT
         first, total = (f"{self.held[i]:.0%} (plug-in: {self.plug_in_held[i]:.0%})" for i in (0, -1))
-        said = f"In {self.forecasts} forecasts of the record's own past, {100 * self.level:g}% intervals held"
+        said = f"In {self.forecasts} backtest forecasts, {100 * self.level:g}% intervals covered"
         return f"{said} {first}." if len(self.held) == 2 else f"{said}\n{first} for step 1, {total} for the total."
 
 
@@ -271,7 +282,7 @@ def _terms(y: Any, lags: Any, trend: Any, season: Any) -> tuple[Terms, list[str]
     chance = trend_chance(plain, _regression(y, lags, terms._replace(trend=True))) if finds_trend else 1.0
     if chance < _CLEAR:
         return terms._replace(trend=True), []
-    return terms, [f"The record may have a trend (p = {chance:.2g}): try `trend=True`."] * (chance < _POSSIBLE)
+    return terms, [f"The series may have a trend (p = {chance:.2g}): try `trend=True`."] * (chance < _POSSIBLE)
 
 
 def _regression(y: Any, lags: Any, terms: Terms) -> Regression:
@@ -380,7 +391,7 @@ def _checked(y: Any, steps: Any, lags: Any) -> tuple[np.ndarray, int, np.ndarray
     else:
         check_count("lags", lags, 1)
         if lags > len(y):
-            raise InputError("lags", lags, f"fewer than half of the record's {len(y)} values")
+            raise InputError("lags", lags, f"fewer than half of the series' {len(y)} values")
         listed = np.arange(1, int(lags) + 1)
     if len(y) < _shortest(listed):
         expected = f"at least {_shortest(listed)} for {lags=}, so that there are more rows than coefficients"

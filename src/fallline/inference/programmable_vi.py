@@ -271,6 +271,23 @@ def fit(
     **Raises:** `InputError` before the training is compiled: as `expectation`, for sites of guide and model that do not
     match, for data that are not finite and not masked, for programs without parameters, and without NumPyro. Also for a
     plate whose rows are seen to depend on each other, unless all its draws are reparametrized and have no weights.
+
+    **Example:** The posterior of a Gaussian mean with prior N(0, 1), given three observations of 2, is N(1.5, 0.5²).
+
+    ```pycon
+    >>> import jax.numpy as jnp
+    >>> import numpyro
+    >>> from numpyro.distributions import Normal
+    >>> import fallline as fl
+    >>> def model(y):
+    ...     mean = numpyro.sample("mean", Normal(0, 1))
+    ...     numpyro.sample("y", Normal(mean, 1), obs=y)
+    >>> def guide(y):
+    ...     numpyro.sample("mean", Normal(numpyro.param("loc", 0.0), jnp.exp(numpyro.param("log_scale", 0.0))))
+    >>> params = fl.inference.fit(model, guide, jnp.full(3, 2.0), samples=64).params
+    >>> print(f"{params['loc']:.1f} ± {jnp.exp(params['log_scale']):.1f}")
+    1.5 ± 0.5
+    ```
     """
     objective = elbo() if objective is None else objective
     for name, program in (("model", model), ("guide", guide), ("objective", objective)):

@@ -342,6 +342,15 @@ def sgld_generalization(
     **Raises:** `InputError` for values out of range, and for steps that do not agree.
 
     **Source:** Pensia, Jog and Loh (2018), the bound for updates of norm at most η_t L with Gaussian noise.
+
+    **Example:** The bound on the generalization gap after 100 and after 1,000 steps, computed before any training.
+
+    ```pycon
+    >>> import fallline as fl
+    >>> result = fl.inference.sgld_generalization(0.01, 0.05, clip=1.0, dimension=100, examples=10_000, steps=1000)
+    >>> print(f"{result.bound[99]:.3f}, {result.bound[-1]:.3f}")
+    0.010, 0.032
+    ```
     """
     check_positive("clip", clip)
     check_count("dimension", dimension, 1)

@@ -119,7 +119,7 @@ def covariance(first: Activations, second: Activations) -> Covariance:
     for name, layer, shift, mean, variance in zip(names, layers, shifts, left, variances, strict=True):
         if not np.all(np.isfinite(variance)):
             check_finite(name, layer.rows)
-            raise InputError(name, "numbers whose squares overflow", "smaller units, or an array in 64 bits")
+            raise InputError(name, "numbers whose squares overflow", "smaller units, or an array in float64")
         means.append(shift + mean)
         size = np.sqrt(np.maximum(variance, 0))
         deviations.append(np.where(size > _CONSTANT * np.finfo(shift.dtype).eps * np.abs(means[-1]), size, 0.0))

@@ -126,6 +126,21 @@ def computational_robustness(
     none; `key` — a JAX PRNG key or an integer seed, for the directions.
 
     **Raises:** `InputError` for values out of range.
+
+    **Example:** A linear classifier and the hidden rule are both accurate, but only the rule survives a small
+    perturbation.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> task = fl.landscape.computational_robustness()
+    >>> x, y = task.draw(1000)
+    >>> attacked = task.attack_leak(x, y, 0.2)
+    >>> for name, classify in [("linear", task.linear), ("hidden rule", task.oracle)]:
+    ...     print(f"{name}: {np.mean((classify(x) > 0) == y):.2f} -> {np.mean((classify(attacked) > 0) == y):.2f}")
+    linear: 1.00 -> 0.00
+    hidden rule: 1.00 -> 1.00
+    ```
     """
     check_count("dimension", dimension, 1)
     check_count("hidden", hidden, 1)

@@ -251,6 +251,17 @@ def convergent_learning(networks: Sequence[Any]) -> CommonUnits:
     **Arguments:** `networks` — at least two arrays of activations on the same examples.
 
     **Raises:** `InputError` as `match_units`.
+
+    **Example:** The second layer has the first three units of the first in another order, and one unit of its own.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> activations = np.random.default_rng(0).normal(size=(1000, 5))
+    >>> first, second = activations[:, :4], activations[:, [2, 0, 1, 4]]
+    >>> print(fl.landscape.convergent_learning([first, second]).found > 0.9)
+    [ True  True  True False]
+    ```
     """
     if isinstance(networks, str) or not np.iterable(networks) or len(arrays := list(networks)) < 2:
         raise InputError("networks", trees.describe(networks), "at least two arrays of activations")

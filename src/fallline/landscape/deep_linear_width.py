@@ -291,6 +291,19 @@ def deep_linear_width(
     gives ℓ − OPT without cancellation.
 
     **Raises:** `InputError` for numbers and data that cannot be used. Warns where η is above the theorem's.
+
+    **Example:** At depth 16 gradient descent converges from all three seeds at width 64, and from none at width 2.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> rng = np.random.default_rng(0)
+    >>> X, Y = rng.normal(size=(2, 20)), rng.normal(size=(2, 20))
+    >>> gaps = fl.landscape.deep_linear_width(X, Y, depths=[16], widths=[2, 64]).gaps[0]
+    >>> print(gaps[..., -1] < 1e-4 * gaps[..., 0])
+    [[False False False]
+     [ True  True  True]]
+    ```
     """
     check_positive("step_scale", step_scale)
     depths, widths = _checked("depths", depths, 1), _checked("widths", widths, 1)

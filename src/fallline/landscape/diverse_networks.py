@@ -92,6 +92,21 @@ def diversity(
     It computes in float64, whatever the model has.
 
     **Raises:** `InputError` for more predictions than parameters, more than 8,192, or targets of another shape.
+
+    **Example:** Random ReLU units give the Jacobian full rank. Identical units do not, and training can stall.
+
+    ```pycon
+    >>> import jax.numpy as jnp
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> rng = np.random.default_rng(0)
+    >>> X, y = rng.normal(size=(10, 3)), rng.normal(size=10)
+    >>> predict = lambda W, X: jnp.maximum(X @ W.T, 0).sum(axis=1)
+    >>> for W in [rng.normal(size=(30, 3)), np.ones((30, 3))]:
+    ...     print("rank", fl.landscape.diversity(predict, W, X, y).rank)
+    rank 10
+    rank 3
+    ```
     """
     here = linearize(predict, model, inputs)
     wanted = as_targets(targets, here)

@@ -160,6 +160,21 @@ def dynamical_stability(
 
     **Raises:** `InputError` for a step size that is not positive, a batch size outside 1 … n, data without examples or
     of two lengths, or outputs of another shape.
+
+    **Example:** The largest step size at which (S)GD can stay at an interpolating minimum falls with the batch size.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> rng = np.random.default_rng(0)
+    >>> X, w = rng.normal(size=(20, 30)), rng.normal(size=30)
+    >>> for size in [None, 4, 1]:
+    ...     result = fl.landscape.dynamical_stability(lambda w, X: X @ w, w, X, X @ w, step_size=0.01, batch_size=size)
+    ...     print(f"batch size {size}: {result.largest_step:.2f}")
+    batch size None: 0.36
+    batch size 4: 0.16
+    batch size 1: 0.05
+    ```
     """
     check_flag("replacement", replacement)
     check_positive("step_size", step_size)

@@ -256,6 +256,18 @@ def exponential_linear_nets(
     **Returns:** a `DepthSweep`.
 
     **Raises:** `InputError` for arguments that cannot be used.
+
+    **Example:** The median number of steps that gradient descent needs at three depths.
+
+    ```pycon
+    >>> import fallline as fl
+    >>> sweep = fl.landscape.exponential_linear_nets([2, 6, 10], key=0)
+    >>> for row in sweep.rows:
+    ...     print(f"depth {row.depth}: {row.median:.0f} steps")
+    depth 2: 62 steps
+    depth 6: 119 steps
+    depth 10: 479 steps
+    ```
     """
     check_counts("depths", depths, 1)
     check_choice("initialization", initialization, INITIALIZATIONS)

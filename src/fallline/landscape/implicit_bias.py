@@ -99,6 +99,19 @@ def implicit_bias(X: Any, y: Any, mirror: Mirror | None = None, start: Any = Non
 
     **Raises:** `InputError` for data that are no finite real arrays of these shapes, for a `y` that no linear model
     fits, and for an initial point outside the domain of ψ.
+
+    **Example:** Of all solutions of w₀ + 2w₁ = 5, gradient descent finds the one of least norm, and exponentiated
+    gradient descent from a small initial point a nearly sparse one.
+
+    ```pycon
+    >>> import fallline as fl
+    >>> from fallline.parts.mirror import PositiveEntropy
+    >>> X, y = [[1.0, 2.0]], [5.0]
+    >>> print(fl.landscape.implicit_bias(X, y).x.round(2))
+    [1. 2.]
+    >>> print(fl.landscape.implicit_bias(X, y, PositiveEntropy(), start=1e-6).x.round(2))
+    [0.  2.5]
+    ```
     """
     psi = Euclidean() if mirror is None else mirror
     if not isinstance(psi, Mirror):

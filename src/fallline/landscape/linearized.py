@@ -71,7 +71,7 @@ def linearize(predict: Callable[[Any, Any], Any], model: PyTree, inputs: PyTree)
         _, singular, right = np.linalg.svd(triangle)
         left, singular, least = right[::-1].T, singular[::-1], 4 * count * eps * singular[0]
         if singular[0] <= least and _has_full_rank_in_other_units(jacobian):
-            warn("inputs: the gradients are independent, but in these units 64 bits do not show it; scale the columns")
+            warn("inputs: the gradients are independent, but in these units float64 cannot show it; scale the columns")
     elif singular[0] <= least:
         warn(f"inputs: in so large a model, singular values below {least:.1e} are lost in the precision and count as 0")
     return Linearized(point, predicted, left, np.where(singular > least, singular, 0), shape.shape)

@@ -114,6 +114,15 @@ def local_minima_search(
     — a JAX PRNG key or an integer seed; `step_size` — of gradient descent, by default 2/n.
 
     It computes in float64. 1,000 searches with k = 8 take some ten seconds.
+
+    **Example:** With eight teacher and eight student units, some runs end at a spurious local minimum.
+
+    ```pycon
+    >>> import fallline as fl
+    >>> search = fl.landscape.local_minima_search(teachers=8, trials=50)
+    >>> print(sorted({round(abs(minimum.value), 3) for minimum in search.minima}))
+    [0.0, 0.022]
+    ```
     """
     check_count("teachers", teachers, 1)
     students = teachers if students is None else students

@@ -146,6 +146,18 @@ def sample_sparse(
     - `key`: a JAX PRNG key or an integer seed.
 
     **Raises:** `InputError` for other networks, and for one that is 0 everywhere.
+
+    **Example:** Sample 100 paths through a network with 2,000 hidden units, of which few have large outgoing weights.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> rng = np.random.default_rng(0)
+    >>> model = [(rng.random((2000, 3)), np.zeros(2000)), (np.arange(1, 2001)[None] ** -2.0, np.zeros(1))]
+    >>> sparse = fl.landscape.sample_sparse(model, 100, rng.uniform(-1, 1, (200, 3)))
+    >>> print(f"{sparse.nonzeros} of {sparse.weights} weights, relative error {sparse.error:.1f}")
+    42 of 10001 weights, relative error 0.1
+    ```
     """
     check_count("paths", paths, 1)
     check_count("repeats", repeats, 1)

@@ -105,6 +105,19 @@ def relu_local_optimality(loss: Any, x: PyTree, *, args: tuple = ()) -> KinkCond
     **Arguments:** `loss`: `loss(x, *args) -> scalar`, or a `Problem`; `x`: a pytree of arrays, or a model, in float64.
 
     **Raises:** `InputError` for kinks that cannot be located, and for operations of which no side can be chosen.
+
+    **Example:** At x = 0 the multiplier of the ReLU lies between 0 and its limit, so there is no descent direction.
+
+    ```pycon
+    >>> import jax
+    >>> import jax.numpy as jnp
+    >>> import fallline as fl
+    >>> loss = lambda x: jnp.sum(3 * jax.nn.relu(x) - x)
+    >>> with jax.enable_x64():
+    ...     conditions = fl.landscape.relu_local_optimality(loss, jnp.zeros(1))
+    >>> print(conditions.multipliers, conditions.limits, conditions.descent)
+    [1.] [3.] None
+    ```
     """
     point, rebuild = inputs.split(x)
     problem = bind(loss, point, rebuild, args=args)

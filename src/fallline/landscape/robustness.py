@@ -57,10 +57,10 @@ class RobustnessReport:
         if self.is_task:
             other = f"the hidden rule keeps {self.possible:.1%}: these data can be classified robustly"
         else:
-            other = f"{self.possible:.1%} of them have no other class within twice that, and could stay right"
+            other = f"{self.possible:.1%} of them have no other class within twice that, and could stay correct"
         blind = f"\nnothing is known of {self.unseen:.1%}: the gradient of the scores is 0 there" if self.unseen else ""
         return (
-            f"right for {self.clean:.1%} of the examples, and for {self.robust:.1%} if inputs may move by "
+            f"correct for {self.clean:.1%} of the examples, and for {self.robust:.1%} if inputs may move by "
             f"{self.radius:g} (after attacks: {each})\n{other}{blind}"
         )
 

@@ -74,5 +74,5 @@ def shortest_point(
 def too_uneven(argument: str) -> InputError:
     """The error for a problem that has a solution, which was not found."""
     return InputError(
-        argument, "separable data whose best margin 64 bits do not resolve", "centered and scaled columns"
+        argument, "separable data whose best margin float64 does not resolve", "centered and scaled columns"
     )

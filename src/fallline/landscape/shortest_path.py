@@ -145,6 +145,23 @@ def shortest_path(
 
     **Raises:** `InputError` for more predictions than parameters, more than 8,192, models of other shapes, and
     `constants` that do not hold at one of the models.
+
+    **Example:** On an underdetermined linear problem gradient descent ends at the solution nearest to its initial
+    point.
+
+    ```pycon
+    >>> import jax.numpy as jnp
+    >>> import numpy as np
+    >>> import optax
+    >>> import fallline as fl
+    >>> rng = np.random.default_rng(0)
+    >>> X, y, start = rng.normal(size=(5, 20)), rng.normal(size=5), np.zeros(20)
+    >>> loss = lambda w: jnp.sum((X @ w - y) ** 2) / 2
+    >>> trained = fl.minimize(loss, start, fl.optimizer(optax.sgd, learning_rate=0.01)).x
+    >>> path = fl.landscape.shortest_path(lambda w, X: X @ w, start, trained, X, y)
+    >>> print(f"distance moved {path.distances[-1]:.3f}, nearest solution {path.nearest:.3f}")
+    distance moved 0.540, nearest solution 0.540
+    ```
     """
     if not isinstance(checkpoints, list | tuple):
         raise InputError("checkpoints", type(checkpoints).__name__, "a list of models")

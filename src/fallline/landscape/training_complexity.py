@@ -80,7 +80,7 @@ class LearningCurves:
             cells = [f"{f'{a:.2f} ({b:.2f})':>16}" for a, b in zip(seen, said, strict=True)]
             lines.append(f"{step:8d}" + "".join(cells))
         if never := [str(k) for k, a in enumerate(self.coefficients) if a == 0]:
-            lines.append(f"never learnt, because the coefficient of the activation is 0: degree {', '.join(never)}")
+            lines.append(f"never learned, because the coefficient of the activation is 0: degree {', '.join(never)}")
         return "\n".join(lines)
 
 
@@ -100,6 +100,15 @@ def training_complexity(
     **Arguments:** `steps` — after which it is measured; `step_size` — as for `predict_learning_curve`; `key` — a JAX
     PRNG key or an integer seed. The prediction is for infinitely many units and examples: give many more than a degree
     has harmonics.
+
+    **Example:** The fraction of each degree, 1 to 4, that is left after 1,000 steps. ReLU units never learn degree 3.
+
+    ```pycon
+    >>> import fallline as fl
+    >>> curves = fl.landscape.training_complexity()
+    >>> print("predicted", abs(curves.predicted[-1]).round(1), "measured", abs(curves.measured[-1]).round(1))
+    predicted [0.  0.  1.  0.7] measured [0.  0.  1.  0.6]
+    ```
     """
     check_count("degrees", degrees, 1)
     check_counts("steps", steps, 0)

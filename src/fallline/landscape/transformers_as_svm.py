@@ -123,6 +123,16 @@ def transformers_as_svm(
 
     **Raises:** `InputError` for data of another kind, and for tokens that no matrix selects: with copies among the
     others, or in the convex hull of these.
+
+    **Example:** One query attends to the first of three tokens.
+
+    ```pycon
+    >>> import fallline as fl
+    >>> tokens, queries = [[[1.0, 0.0], [-1.0, 0.0], [0.0, 1.0]]], [[1.0]]
+    >>> svm = fl.landscape.transformers_as_svm(tokens, queries, selected=[0])
+    >>> print(svm.W.ravel().round(2), f"margin {svm.margin:.2f}")
+    [ 0.5 -0.5] margin 1.41
+    ```
     """
     check_choice("norm", norm, _ORDER)
     samples = read_samples(tokens, queries, mask)

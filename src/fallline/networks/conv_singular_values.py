@@ -62,6 +62,16 @@ def conv_singular_values(
 
     **Raises:** `InputError` for a kernel without four axes or larger than the maps, and for a layer with stride,
     dilation or groups.
+
+    **Example:** A 3 × 3 kernel of ones amplifies a constant image nine times, although the kernel has norm 3.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> values = fl.networks.conv_singular_values(np.ones((3, 3, 1, 1)), (8, 8))
+    >>> print(values.shape, values[:3].round(2))
+    (64,) [9.   7.24 7.24]
+    ```
     """
     kernel = _in_front(*_with_layout(kernel, layout), input_shape)
     values = jnp.linalg.svd(_transform(kernel, input_shape), compute_uv=False)

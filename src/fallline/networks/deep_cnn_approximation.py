@@ -86,7 +86,7 @@ class ConvolutionalTwin:
         sizes = [leaf.size for leaf in jax.tree.leaves(self.model)]
         words = f"{len(self.model.filters)} convolutional layers; outputs differ by at most {self.difference:.1e}"
         if self.difference > 1e-3 and not jax.config.read("jax_enable_x64"):
-            words += " in 32 bits: call shallow_to_cnn within jax.enable_x64(True)"
+            words += " in float32: call shallow_to_cnn within jax.enable_x64(True)"
         return f"{words}; {sum(sizes):,} numbers"
 
 
@@ -100,6 +100,17 @@ def shallow_to_cnn(model: Any, filter_length: int = 4, radius: float = 1.0) -> C
     - `radius`: B, the largest absolute value of an input.
 
     It computes in float64. **Raises:** `InputError` for another network, and where rounding errors are too large.
+
+    **Example:**
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> shallow = [(np.array([[1.0, -2.0], [0.5, 1.0]]), np.zeros(2)), (np.array([[1.0, 3.0]]), np.zeros(1))]
+    >>> deep = fl.networks.shallow_to_cnn(shallow, filter_length=3).model
+    >>> print(len(deep.filters), "layers", deep(np.array([1.0, 0.25])).round(2))  # max(0.5, 0) + 3 max(0.75, 0)
+    2 layers [2.75]
+    ```
     """
     check_count("filter_length", filter_length, 3)
     check_positive("radius", radius)

@@ -99,7 +99,7 @@ def exact_train(X: Any, y: Any, units: int = 2) -> ExactFit:
     slack, warnings = _SAME * (baseline or unit**2), []
     if ending is Ending.CONVERGED and least < best - slack:
         ending = Ending.UNCERTIFIED
-        warnings.append("X, y: at these scales 64 bits do not solve all programs; center y, and leave out outliers")
+        warnings.append("X, y: at these scales float64 does not solve all programs; center y, and leave out outliers")
     rounded = np.maximum(x @ np.asarray(model.weights[0], float).T + np.asarray(model.biases[0], float), 0) @ signs
     if (reached := float(np.sum((rounded - targets) ** 2))) > best + slack:
         warnings.append(f"X, y: at the precision of its weights the model has a loss of {reached:.6g}; center them")

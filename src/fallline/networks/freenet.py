@@ -108,7 +108,7 @@ class LandCover(Result):
         return {name: float(count) / self.labels.size for name, count in zip(self.names, counts, strict=True)}
 
     def __str__(self) -> str:
-        said = f"{self.accuracy:.1%} of {self.tested} labels that were left out of the training are right"
+        said = f"{self.accuracy:.1%} of {self.tested} held-out labels are correct"
         if not self.tested:
             said = "no labels were left out of the training, so that nothing says how good it is"
         elif not self.useful:
@@ -140,6 +140,19 @@ def freenet(
     - `key`: a JAX PRNG key or an integer seed.
 
     **Raises:** `InputError` for data and numbers that cannot be used, and for a class without labels, by its name.
+
+    **Example:** Segment a noisy image with two regions from 5% of its labels.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> rng = np.random.default_rng(0)
+    >>> truth = np.tile(np.repeat([1, 2], 16), (32, 1))
+    >>> image = truth[..., None] + 0.5 * rng.normal(size=(32, 32, 4))
+    >>> result = fl.networks.freenet(image, truth * (rng.random((32, 32)) < 0.05), steps=40, width=8)
+    >>> print(np.mean(result.labels == truth) > 0.9)
+    True
+    ```
     """
     task = Training.of(image, labels, names, size, steps, width, held_out, key)
     start = jnp.zeros((*task.labels.shape, len(task.names)), jnp.float32)

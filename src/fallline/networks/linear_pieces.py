@@ -43,6 +43,17 @@ def linear_pieces(model: Any, x0: Any, x1: Any) -> LinearPieces:
     `x1` — two inputs of one shape.
 
     It computes in float64. **Raises:** `InputError` for networks with other activations.
+
+    **Example:** The network max(x, 0) − 2 max(x − 1, 0) has three linear pieces between −1 and 3.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> model = [(np.array([[1.0], [1.0]]), np.array([0.0, -1.0])), (np.array([[1.0, -2.0]]), np.zeros(1))]
+    >>> pieces = fl.networks.linear_pieces(model, np.array([-1.0]), np.array([3.0]))
+    >>> print(len(pieces), pieces.breakpoints)
+    3 [0.25 0.5 ]
+    ```
     """
     with jax.enable_x64(True):
         first, last = (np.asarray(inputs.as_floats(n, x, "an input of the model")) for n, x in (("x0", x0), ("x1", x1)))

@@ -56,6 +56,16 @@ def lipschitz_bound(model: Any, input_shape: tuple[int, ...]) -> Float[Array, ""
     can be a penalty. Products of norms are often far above the true constant.
 
     **Raises:** `InputError` for a network with an operation that has no bound here; it is named, with its layer.
+
+    **Example:** The product of the layers' spectral norms, 3 and 2.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> model = [(np.diag([3.0, 1.0]), np.zeros(2)), (np.array([[2.0, 0.0]]), np.zeros(1))]
+    >>> print(f"{fl.networks.lipschitz_bound(model, (2,)):.1f}")
+    6.0
+    ```
     """
     check_counts("input_shape", input_shape, 1)
     network = as_network(model)

@@ -93,6 +93,19 @@ def unit_potential(model: PyTree, X: Any, y: Any, *, key: Any = 0) -> UnitPotent
     - `key`: a JAX PRNG key or an integer seed, for the initial points of the search.
 
     **Raises:** `InputError` for other networks, and for data that do not fit.
+
+    **Example:** The network computes max(x, 0) and the target is |x|. One more unit, max(−x, 0), removes all of the
+    error.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> model = [(np.ones((1, 1)), np.zeros(1)), (np.ones((1, 1)), np.zeros(1))]
+    >>> X = np.linspace(-1, 1, 101)[:, None]
+    >>> unit = fl.networks.unit_potential(model, X, abs(X))
+    >>> print(f"gain {unit.gain:.1f}, sign of the weight {np.sign(unit.weights[0]):.0f}")
+    gain 1.0, sign of the weight -1
+    ```
     """
     key = check_key(key, "unit_potential")
     network = as_network(model)

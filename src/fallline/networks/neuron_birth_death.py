@@ -88,6 +88,23 @@ def birth_death(
     - `seed`: an integer seed or a JAX PRNG key.
 
     **Raises:** `InputError` for other arguments; in `init`, for parameters that do not fit `units`.
+
+    **Example:** Fit |x| with a layer of 32 units, some of which are replaced during training.
+
+    ```pycon
+    >>> import equinox as eqx
+    >>> import jax
+    >>> import jax.numpy as jnp
+    >>> import optax
+    >>> import fallline as fl
+    >>> X = jnp.linspace(-1, 1, 64)[:, None]
+    >>> model = eqx.nn.MLP(1, 1, width_size=32, depth=1, key=jax.random.key(0))
+    >>> loss = lambda model: jnp.mean((jax.vmap(model)(X) - abs(X)) ** 2)
+    >>> update = fl.networks.birth_death(optax.adam(0.01), fl.networks.unit_axes(model, X[0]), quench=300)
+    >>> solution = fl.minimize(loss, model, fl.optimizer(update), steps=500)
+    >>> print(f"{loss(model):.2f} -> {solution.value:.2f}")
+    0.74 -> 0.00
+    ```
     """
     if not all(callable(getattr(optimizer, name, None)) for name in ("init", "update")):
         raise InputError("optimizer", type(optimizer).__name__, "an Optax transformation, such as optax.adam(1e-3)")

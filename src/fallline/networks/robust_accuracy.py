@@ -58,11 +58,11 @@ class RobustAccuracy:
     reason: str = ""
 
     def __str__(self) -> str:
-        lines = [f"{self.clean:.1%} right, and if inputs may change:", "  radius   after attacks   proved"]
+        lines = [f"clean accuracy {self.clean:.1%}", "  radius    under attack   certified"]
         for radius, attacked, proved in zip(self.radii, self.attacked, self.proved, strict=True):
-            lines.append(f"{radius:8.4g}{attacked:16.1%}{'–' if self.reason else format(proved, '.1%'):>9}")
+            lines.append(f"{radius:8.4g}{attacked:16.1%}{'–' if self.reason else format(proved, '.1%'):>12}")
         if self.reason:
-            lines.append(f"nothing is proved: {self.reason}")
+            lines.append(f"nothing is certified: {self.reason}")
         if self.unseen.any():
             lines.append(f"nothing is known of up to {self.unseen.max():.1%}: the scores are constant around the input")
         return "\n".join(lines)
@@ -100,6 +100,18 @@ def robust_accuracy(
 
     **Raises:** `InputError` for a model that fails or returns something else, for inputs outside of the box, and for
     values out of range.
+
+    **Example:** The classifier takes the sign of its input. The examples are 0.5 and 2 away from its boundary.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> model = [(np.array([[-1.0], [1.0]]), np.zeros(2))]
+    >>> X, y = np.array([[-2.0], [-0.5], [0.5], [2.0]]), np.array([0, 0, 1, 1])
+    >>> result = fl.networks.robust_accuracy(model, X, y, radii=[0.1, 1.0])
+    >>> print("under attack", result.attacked, "certified", result.proved)
+    under attack [1.  0.5] certified [1.  0.5]
+    ```
     """
     check_count("steps", steps, 1)
     check_count("restarts", restarts, 0)

@@ -79,6 +79,18 @@ def adversarial(
       needs another one: call `adversarial` in the function for the step, where `radius` may grow too.
 
     **Raises:** `InputError` for values out of range.
+
+    **Example:** For a linear model the worst perturbation of size ε lowers the margin by ε‖w‖₁, here from 3 to 1.5.
+
+    ```pycon
+    >>> import jax.numpy as jnp
+    >>> import fallline as fl
+    >>> loss = lambda w, x, y: jnp.mean(jnp.logaddexp(0, -y * (x @ w)))
+    >>> w, x, y = jnp.array([1.0, 2.0]), jnp.ones((1, 2)), jnp.ones(1)
+    >>> robust_loss = fl.networks.adversarial(loss, radius=0.5)
+    >>> print(f"clean {loss(w, x, y):.3f}, adversarial {robust_loss(w, x, y):.3f}")
+    clean 0.049, adversarial 0.201
+    ```
     """
     if not callable(loss):
         raise InputError("loss", repr(loss), "a function loss(model, x, y)")

@@ -183,6 +183,17 @@ def sparse_relu(
 
     **Raises:** `InputError` for data that do not fit or whose differences are lost in JAX's precision, for a network of
     another form, and for networks too large for the memory.
+
+    **Example:** The target depends on two of ten inputs.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> X = np.random.default_rng(0).random((500, 10))
+    >>> fit = fl.networks.sparse_relu(X, abs(X[:, 0] - X[:, 1]), nonzeros=600)
+    >>> print(f"{fit.nonzeros} of {fit.weights} weights, held-out error below 10%: {fit.error < 0.1}")
+    600 of 2121 weights, held-out error below 10%: True
+    ```
     """
     rows = as_float64("X", X, "an array with one example in each row", ndim=2)
     values = as_float64("y", y, "a number for each example", ndim=1)

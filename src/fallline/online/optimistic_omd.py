@@ -109,24 +109,8 @@ def optimistic_omd(
 ) -> Learner:
     """Optimistic online mirror descent (Chen et al. 2023), for losses that arrive one at a time.
 
-    A stream of plain arrays is played in one call, here a logistic regression that sees each patient once:
-
-    ```python
-    X, y = sklearn.datasets.load_breast_cancer(return_X_y=True)
-    X, y = (X - X.mean(0)) / X.std(0), 2.0 * y - 1
-    loss = lambda w, rows: jnp.logaddexp(0, -rows[1] * (rows[0] @ w))
-
-    order = np.random.default_rng(0).permutation(len(y))
-    print(fl.online.play_stream(loss, np.zeros(30), (X[order], y[order]), fl.online.optimistic_omd(4.0)))
-
-    order = np.argsort(y, kind="stable")     # first all of one class, then all of the other
-    print(fl.online.play_stream(loss, np.zeros(30), (X[order], y[order]), fl.online.optimistic_omd(4.0)))
-    ```
-
-    The mean loss is 0.13 in random order and 0.14 sorted, where the best fixed weights have 0.09 and no learning 0.69.
-
-    In a loop of your own, `x = learner.play(state)` and `state = learner.update(state, gradient)`, from
-    `state = learner.init(x0)`.
+    `play_stream` runs it on a stream of plain arrays. In your own loop, begin with `state = learner.init(x0)`, then
+    alternate `x = learner.play(state)` and `state = learner.update(state, gradient)`.
 
     **Arguments:**
     - `within`: the set of the points, a `Ball`, `Box` or `Simplex` of `fallline.parts.prox`; or its diameter D alone,
@@ -139,6 +123,21 @@ def optimistic_omd(
       many. The other cases need none.
 
     **Raises:** `InputError` for a set that is not bounded, numbers out of range, and more than one of the last cases.
+
+    **Example:** Online logistic regression that sees each patient once. Without learning the mean loss is 0.69.
+
+    ```pycon
+    >>> import jax.numpy as jnp
+    >>> import numpy as np
+    >>> from sklearn.datasets import load_breast_cancer
+    >>> import fallline as fl
+    >>> X, y = load_breast_cancer(return_X_y=True)
+    >>> X, y = (X - X.mean(0)) / X.std(0), 2.0 * y - 1
+    >>> loss = lambda w, row: jnp.logaddexp(0, -row[1] * (row[0] @ w))
+    >>> result = fl.online.play_stream(loss, np.zeros(30), (X, y), fl.online.optimistic_omd(4.0))
+    >>> print(f"online {result.losses.mean():.2f}, best fixed weights {result.best_losses.mean():.2f}")
+    online 0.12, best fixed weights 0.09
+    ```
     """
     chosen = as_set(within)
     if gradient_bound is not None:

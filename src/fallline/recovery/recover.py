@@ -79,6 +79,17 @@ def recover(
     see `Recovery`.
 
     **Raises:** `InputError` where an argument cannot be used.
+
+    **Example:** Phase retrieval: a real signal, up to its sign, from 60 squared measurements.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> A = np.random.default_rng(0).normal(size=(60, 4))
+    >>> result = fl.recovery.recover(A, (A @ [1.0, -2.0, 3.0, 0.5]) ** 2, loss="truncated-amplitude")
+    >>> print((result.x * np.sign(result.x[0])).round(2), result.success)
+    [ 1.  -2.   3.   0.5] True
+    ```
     """
     if prior is not None:
         if not callable(prior):

@@ -96,6 +96,20 @@ def notears_topo(
     **Returns:** a `Graph`: `weights`, `edges`, `unevenness`. All is computed in float64 on the host.
 
     **Raises:** `InputError` for data and numbers that cannot be used: constant or dependent columns, or too few rows.
+
+    **Example:** Recover the chain 2 → 0 → 1 from 1,000 samples.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> X = np.random.default_rng(0).normal(size=(1000, 3))
+    >>> X[:, 0] += 1.5 * X[:, 2]
+    >>> X[:, 1] -= 0.8 * X[:, 0]
+    >>> print(fl.structure.notears_topo(X).weights.round(1))
+    [[ 0.  -0.8  0. ]
+     [ 0.   0.   0. ]
+     [ 1.5  0.   0. ]]
+    ```
     """
     check_choice("score", score, SCORES)
     check_choice("moves", moves, _MOVES)

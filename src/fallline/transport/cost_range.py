@@ -23,7 +23,7 @@ __all__ = ["BLURRED", "EXTREME", "independent_cost", "is_concrete", "needed_cost
 EXTREME = 8.0  # a range so many times the usual one is set by extreme costs
 BLURRED = (
     "{0}: a few extreme costs or far points set its scale, and the plan is blurred among the others; "
-    "leave them out, cap the costs, or use 64 bits"
+    "leave them out, cap the costs, or use float64"
 )
 _ROWS, _COLUMNS = 64, 1024  # of the sample
 _TAIL = 100.0  # times the median, from which on a cost is extreme

@@ -149,6 +149,19 @@ def monge_gap(
     **Returns:** a `MongeMap`, to be called with any points. Check its `success` and `excess`.
 
     **Raises:** `InputError` for points and numbers that cannot be used.
+
+    **Example:** The optimal map between two Gaussians that differ by a shift is that shift.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> rng = np.random.default_rng(0)
+    >>> x, y = rng.normal(size=(1000, 2)), rng.normal(size=(1000, 2)) + [3, -2]
+    >>> transport = fl.transport.monge_gap(x, y, width=16, batch_size=64, steps=300)
+    >>> print(transport(np.array([[0.0, 0.0], [1.0, 1.0]])).round())
+    [[ 3. -2.]
+     [ 4. -1.]]
+    ```
     """
     function, table = between(cost), x
     x = check_points("x", x, cost)

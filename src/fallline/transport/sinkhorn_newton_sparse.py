@@ -132,6 +132,17 @@ def sinkhorn_newton_sparse(
     It can be used inside `jit`, `vmap` and derivatives, which hold η in units of the costs fixed.
 
     **Raises:** `InputError` for arguments that cannot be used.
+
+    **Example:** On a line the optimal plan matches the points in sorted order.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> x, y = np.array([[0.0], [1.0], [2.0]]), np.array([[2.5], [0.5], [1.5]])
+    >>> plan = fl.transport.sinkhorn_newton_sparse(x, y)
+    >>> print(plan.dense().argmax(axis=1), f"cost {plan.cost:.2f}")
+    [1 2 0] cost 0.25
+    ```
     """
     given, unscaled = in_units(costs_of(x, y, cost), x, standardize)
     given, offset = without_offset(given)

@@ -97,6 +97,20 @@ def sparsity_constrained_ot(
     It can be used inside `jit`, `vmap` and derivatives, which hold the plan fixed: that is exact for `value`.
 
     **Raises:** `InputError` for arguments that cannot be used. Warns where k is too small for any plan.
+
+    **Example:** Four sources and two targets, each of which may receive from two sources.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> x, y = np.array([[0.0], [1.0], [2.0], [3.0]]), np.array([[0.5], [2.5]])
+    >>> plan = fl.transport.sparsity_constrained_ot(x, y, k=2)
+    >>> print(plan.dense().round(2))
+    [[0.25 0.  ]
+     [0.25 0.  ]
+     [0.   0.25]
+     [0.   0.25]]
+    ```
     """
     given, unscaled = in_units(costs_of(x, y, cost), x, standardize)
     has_default_gamma, gamma = gamma is None and unbalanced is None, 1.0 if gamma is None else gamma

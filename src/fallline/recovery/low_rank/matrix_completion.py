@@ -186,6 +186,19 @@ def matrix_completion(
 
     **Raises:** `InputError` for entries that cannot be used, a rank above the smaller dimension, and a method that does
     not fit.
+
+    **Example:** Complete a 60 × 50 matrix of rank 2 with half of its entries missing.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> rng = np.random.default_rng(0)
+    >>> matrix = rng.normal(size=(60, 2)) @ rng.normal(size=(2, 50))
+    >>> known = np.where(rng.random(matrix.shape) < 0.5, matrix, np.nan)
+    >>> result = fl.recovery.matrix_completion(*fl.recovery.observed(known), rank=2)
+    >>> print(f"largest error {np.abs(result.x.left @ result.x.right.T - matrix).max():.3f}")
+    largest error 0.000
+    ```
     """
     known = isinstance(method, str)
     if known:

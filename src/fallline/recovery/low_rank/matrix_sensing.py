@@ -132,6 +132,19 @@ def matrix_sensing(
 
     **Raises:** `InputError` where an argument cannot be used. Warns where there are fewer than two measurements for
     each degree of freedom, and where all measurement matrices are symmetric.
+
+    **Example:** Recover a 20 × 20 matrix of rank 1 from 240 random measurements.
+
+    ```pycon
+    >>> import jax
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> matrix = np.outer(*np.random.default_rng(0).normal(size=(2, 20)))
+    >>> op = fl.recovery.gaussian_measurements(jax.random.key(0), 240, (20, 20))
+    >>> result = fl.recovery.matrix_sensing(op, op.mv(matrix), rank=1)
+    >>> print(f"largest error {np.abs(result.x.left @ result.x.right.T - matrix).max():.3f}")
+    largest error 0.000
+    ```
     """
     check_choice("method", method, METHODS)
     check_flag("psd", psd)

@@ -136,6 +136,21 @@ def overparam_matrix_sensing(
     A step is one gradient; the change costs one more.
 
     **Raises:** `InputError` for values out of range.
+
+    **Example:** Recover a matrix of rank 1 with factors of rank 3.
+
+    ```pycon
+    >>> import jax
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> from fallline.recovery import TwoFactors, gaussian_measurements, random, recover
+    >>> matrix = np.outer(*np.random.default_rng(0).normal(size=(2, 10)))
+    >>> op = gaussian_measurements(jax.random.key(0), 400, (10, 10))
+    >>> solver, init = fl.recovery.overparam_matrix_sensing(), random(0.1, ratio=1 / 3)
+    >>> result = recover(op, op.mv(matrix), structure=TwoFactors(3, balance=0), init=init, solver=solver)
+    >>> print(f"largest error {np.abs(result.x.left @ result.x.right.T - matrix).max():.3f}")
+    largest error 0.000
+    ```
     """
     check_positive("step_size", step_size)
     check_positive("beta", beta)

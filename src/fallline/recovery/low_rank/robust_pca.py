@@ -335,6 +335,18 @@ def robust_pca(
     `RobustPCA(y, rank, alpha).parts(x)` gives the matrix and the errors.
 
     **Raises:** `InputError` where an argument cannot be used.
+
+    **Example:** Recover a matrix of rank 2 in which 2% of the entries are off by 50.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> rng = np.random.default_rng(0)
+    >>> matrix = rng.normal(size=(100, 2)) @ rng.normal(size=(2, 100))
+    >>> result = fl.recovery.robust_pca(matrix + 50 * (rng.random(matrix.shape) < 0.02), rank=2)
+    >>> print(f"largest error {np.abs(result.x.left @ result.x.right.T - matrix).max():.2f}")
+    largest error 0.00
+    ```
     """
     problem = RobustPCA(y, rank, alpha, gamma=gamma, observed=observed)
     check_flag("standardize", standardize)

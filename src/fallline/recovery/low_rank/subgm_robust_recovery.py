@@ -304,6 +304,20 @@ def subgm_robust_recovery(
     **Returns:** the `Solution`, with its `misfit`; the matrix is `x @ x.T`.
 
     **Raises:** `InputError` where an argument cannot be used.
+
+    **Example:** Recover a matrix of rank 1 with a rank bound of 3, although every tenth measurement is an outlier.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> rng = np.random.default_rng(0)
+    >>> u, A = rng.normal(size=8), rng.normal(size=(400, 8, 8))
+    >>> y = A @ u @ u
+    >>> y[::10] += 100 * rng.normal(size=40)
+    >>> U = fl.recovery.subgm_robust_recovery(A, y, rank=3).x
+    >>> print(f"largest error {np.abs(U @ U.T - np.outer(u, u)).max():.2f}")
+    largest error 0.00
+    ```
     """
     problem = Recovery(op, y, PSD(rank), Absolute())
     drawn = check_key(key, "the start")

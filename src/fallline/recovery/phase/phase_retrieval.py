@@ -219,6 +219,17 @@ def phase_retrieval(
 
     **Raises:** `InputError` where an argument cannot be used. Warns where there are fewer measurements than the
     method needs, and where Wirtinger flow diverged and was run again with a step size of 0.1.
+
+    **Example:** Recover a real signal, up to its sign, from 60 squared measurements.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> A = np.random.default_rng(0).normal(size=(60, 4))
+    >>> x = fl.recovery.phase_retrieval(A, (A @ [1.0, -2.0, 3.0, 0.5]) ** 2).x
+    >>> print((x * np.sign(x[0])).round(2))
+    [ 1.  -2.   3.   0.5]
+    ```
     """
     check_choice("method", method, METHODS)
     op, row = as_operator(op), METHODS[method]

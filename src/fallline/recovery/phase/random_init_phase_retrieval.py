@@ -226,6 +226,19 @@ def random_init_phase_retrieval(step_size: float = 0.1, signal: Any = None) -> R
 
     **Raises:** `InputError` for a step size that is not positive, or a signal that is zero or not real. Warns for step
     sizes of 0.3 or more, and at the start of a run if there are fewer measurements than coordinates.
+
+    **Example:** Recover a real signal, up to its sign, from a random initial point.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> A = np.random.default_rng(0).normal(size=(200, 4))
+    >>> y = (A @ [1.0, -2.0, 3.0, 0.5]) ** 2
+    >>> solver = fl.recovery.random_init_phase_retrieval()
+    >>> x = fl.recovery.recover(A, y, loss=fl.recovery.Intensity(), init="random", solver=solver).x
+    >>> print((x * np.sign(x[0])).round(2))
+    [ 1.  -2.   3.   0.5]
+    ```
     """
     check_positive("step_size", step_size)
     if not is_traced(step_size) and step_size >= _LARGE_STEP:

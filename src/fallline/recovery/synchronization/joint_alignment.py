@@ -138,6 +138,21 @@ def joint_alignment(
 
     **Raises:** `InputError` for pairs that contradict each other or do not connect all items, and where another
     argument cannot be used.
+
+    **Example:** Recover 30 labels modulo 5 from their pairwise differences, of which 30% are replaced by random ones.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> rng = np.random.default_rng(0)
+    >>> truth = rng.integers(5, size=30)
+    >>> first, second = np.triu_indices(30, 1)
+    >>> differences = (truth[first] - truth[second]) % 5
+    >>> differences = np.where(rng.random(len(first)) < 0.3, rng.integers(5, size=len(first)), differences)
+    >>> result = fl.recovery.joint_alignment(first, second, differences, 5)
+    >>> print(np.sum(result.x == (truth - truth[0]) % 5), "of 30 labels recovered")
+    30 of 30 labels recovered
+    ```
     """
     i, j, scores = as_scores(first, second, differences, labels, noise)
     check_positive("step_size", step_size)

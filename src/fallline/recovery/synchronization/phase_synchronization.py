@@ -131,6 +131,18 @@ def phase_synchronization(
 
     **Raises:** `InputError` for a matrix that is not Hermitian or has NaN, for items that the pairs do not connect, and
     where another argument cannot be used.
+
+    **Example:** Recover 50 phases from all their noisy pairwise differences. A gap of 0 certifies the global optimum.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> rng = np.random.default_rng(0)
+    >>> z, noise = np.exp(2j * np.pi * rng.random(50)), rng.normal(size=(50, 50))
+    >>> result = fl.recovery.phase_synchronization(np.outer(z, z.conj()) + (noise + noise.T) / 2)
+    >>> print(f"correlation {abs(np.vdot(z, result.x)) / 50:.2f}, gap {result.gap:.2f}")
+    correlation 1.00, gap 0.00
+    ```
     """
     found = as_pairs("pairs", pairs)
     group = _group(found.like, group)

@@ -1,0 +1,59 @@
+"""The examples in docstrings, from which the pages of the methods are drawn, print what they show."""
+
+import doctest
+import inspect
+import math
+import re
+
+import jax
+import pytest
+
+import fallline
+from fallline.claims.registry import catalog
+
+BLOCK = re.compile(r"^```pycon\n(.*?)^```", re.DOTALL | re.MULTILINE)
+NUMBER = re.compile(r"-?\d+\.?\d*(?:e[-+]\d+)?")
+SUBPACKAGES = sorted({row.room for row in catalog().values()})
+
+
+class NumberChecker(doctest.OutputChecker):
+    """Equal text apart from whitespace. Numbers are compared as float32 values: 0.3 is 0.29999998, and -0. is 0."""
+
+    def check_output(self, want, got, optionflags):
+        if "".join(NUMBER.sub("#", want.replace("<BLANKLINE>", "")).split()) != "".join(NUMBER.sub("#", got).split()):
+            return False
+        pairs = zip(NUMBER.findall(want), NUMBER.findall(got), strict=True)
+        return all(math.isclose(float(shown), float(printed), rel_tol=1e-6) for shown, printed in pairs)
+
+
+def example_of(thing):
+    return "\n".join(BLOCK.findall(inspect.cleandoc(thing.__doc__ or "")))
+
+
+EXAMPLES = {
+    f"{package.__name__}.{name}": example
+    for package in (fallline, fallline.diagnosis, *(getattr(fallline, name) for name in SUBPACKAGES))
+    for name in getattr(package, "__all__", ())
+    if (example := example_of(getattr(package, name)))
+}
+
+
+@pytest.mark.parametrize(
+    ("got", "accepted"),
+    [("x = [-0.  0.29999998]\n", True), ("x = [0. 0.31]\n", False), ("y = [0. 0.3]\n", False), ("x = [0.]\n", False)],
+)
+def test_the_checker_forgives_only_the_formatting_of_numbers(got, accepted):
+    assert NumberChecker().check_output("x = [0. 0.3]\n", got, 0) is accepted
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("name", EXAMPLES)
+def test_an_example_prints_what_it_shows(name, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    test = doctest.DocTestParser().get_doctest(EXAMPLES[name], {"__name__": "__main__"}, name, None, 0)
+    report, has_float64 = [], jax.config.jax_enable_x64
+    try:
+        outcome = doctest.DocTestRunner(NumberChecker(), verbose=False).run(test, out=report.append)
+    finally:
+        jax.config.update("jax_enable_x64", has_float64)
+    assert outcome.attempted and not outcome.failed, "".join(report)
