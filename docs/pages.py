@@ -288,7 +288,7 @@ def interface():
     yield f"\n## {parts.__name__}\n\n{parts.__doc__}\n"
     for found in pkgutil.iter_modules(parts.__path__, f"{parts.__name__}."):
         module = importlib.import_module(found.name)
-        offered = {name: getattr(module, name) for name in module.__all__}
+        offered = {name: getattr(module, name) for name in getattr(module, "__all__", ())}
         others = [
             f"{found.name}.{name}"
             for name, thing in offered.items()
