@@ -145,6 +145,20 @@ def graph_sto_iht(
     **Returns:** a `GraphSignal`: `x`, `support`, `misfit`, `status`. All is computed in float64.
 
     **Raises:** `InputError` where an argument cannot be used.
+
+    **Example:** Recover four adjacent nonzeros on a path of 64 nodes from 40 measurements.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> A = np.random.default_rng(0).normal(size=(40, 64))
+    >>> signal = np.zeros(64)
+    >>> signal[10:14] = [1, 2, -2, 1]
+    >>> edges = [(i, i + 1) for i in range(63)]
+    >>> x = fl.constrained.graph_sto_iht(A, A @ signal, edges, sparsity=4).x
+    >>> print(np.flatnonzero(abs(x) > 1e-6), x[10:14].round(2))
+    [10 11 12 13] [ 1.  2. -2.  1.]
+    ```
     """
     matrix = as_matrix(A)
     y = as_float64("y", y, "real numbers in an array with 1 axis", ndim=1)

@@ -339,6 +339,17 @@ def optimizer(factory: Callable | optax.GradientTransformation, /, **options: An
     not positive.
 
     **Source:** Optax (DeepMind JAX ecosystem); the methods' own papers are named there.
+
+    **Example:**
+
+    ```pycon
+    >>> import jax.numpy as jnp
+    >>> import optax
+    >>> import fallline as fl
+    >>> solver = fl.optimizer(optax.adam, learning_rate=0.1)
+    >>> print(fl.minimize(lambda x: jnp.sum((x - 3) ** 2), jnp.zeros(2), solver).x.round(2))
+    [3. 3.]
+    ```
     """
     ready = all(callable(getattr(factory, name, None)) for name in ("init", "update"))
     if ready and not isinstance(factory, type):  # `optax.MultiSteps` is a class with both methods, but a factory

@@ -179,6 +179,18 @@ def sequence(*stages: Any) -> Sequence:
     polish = fl.optimizer(optax.lbfgs)
     fl.minimize(loss, x0, fl.sequence((search, 200), polish))
     ```
+
+    **Example:** 200 steps of Adam, then L-BFGS, on Rosenbrock's function.
+
+    ```pycon
+    >>> import jax.numpy as jnp
+    >>> import optax
+    >>> import fallline as fl
+    >>> loss = lambda x: 100 * (x[1] - x[0] ** 2) ** 2 + (1 - x[0]) ** 2
+    >>> solver = fl.sequence((fl.optimizer(optax.adam, learning_rate=0.01), 200), fl.optimizer(optax.lbfgs))
+    >>> print(fl.minimize(loss, jnp.zeros(2), solver).x.round(2))
+    [1. 1.]
+    ```
     """
     if len(stages) < 2:
         raise InputError("stages", f"{len(stages)}", "at least two: (solver, until), …, solver")

@@ -113,6 +113,17 @@ def below(measure: str, tolerance: float) -> StoppingRule:
     """Stop when a measure of the problem is at most `tolerance`.
 
     **Arguments:** `measure` — one of the names in the problem's `measures`: `"value"`, `"infeasibility"`, …
+
+    **Example:** Each step halves x.
+
+    ```pycon
+    >>> import optax
+    >>> import fallline as fl
+    >>> solver = fl.optimizer(optax.sgd, learning_rate=0.25)
+    >>> solution = fl.minimize(lambda x: x**2, 8.0, solver, stop=fl.below("value", 2.0))
+    >>> print(solution.steps, solution.value)
+    3 1.0
+    ```
     """
     if not isinstance(measure, str):
         raise InputError("measure", repr(measure), "the name of a measure of the problem, such as 'value'")
@@ -121,7 +132,19 @@ def below(measure: str, tolerance: float) -> StoppingRule:
 
 
 def gradient_norm(tolerance: float) -> StoppingRule:
-    """Stop when ‖∇f(x)‖ ≤ `tolerance` (Euclidean norm over all leaves)."""
+    """Stop when ‖∇f(x)‖ ≤ `tolerance` (Euclidean norm over all leaves).
+
+    **Example:** Each step halves x.
+
+    ```pycon
+    >>> import optax
+    >>> import fallline as fl
+    >>> solver = fl.optimizer(optax.sgd, learning_rate=0.25)
+    >>> solution = fl.minimize(lambda x: x**2, 8.0, solver, stop=fl.gradient_norm(1.5))
+    >>> print(solution.steps, solution.x)
+    4 0.5
+    ```
+    """
     check_nonnegative("tolerance", tolerance)
     return _Below("gradient_norm", tolerance)
 
@@ -150,6 +173,17 @@ def decrease(tolerance: float, window: int = 100) -> StoppingRule:
     """Stop when the value has not fallen by the relative `tolerance` for `window` steps.
 
     Where the value is computed for the records only, `window` counts records.
+
+    **Example:**
+
+    ```pycon
+    >>> import optax
+    >>> import fallline as fl
+    >>> solver = fl.optimizer(optax.sgd, learning_rate=0.25)
+    >>> solution = fl.minimize(lambda x: x**2 + 1, 8.0, solver, stop=fl.decrease(0.01, window=5))
+    >>> print(solution.steps, solution.status.met)
+    12 decrease(0.01, window=5)
+    ```
     """
     check_positive("tolerance", tolerance)
     check_count("window", window, 1)
@@ -168,7 +202,19 @@ class _Residual(StoppingRule):
 
 
 def residual(tolerance: float) -> StoppingRule:
-    """Stop when f(x) is at most `tolerance` above the problem's declared lower bound."""
+    """Stop when f(x) is at most `tolerance` above the problem's declared lower bound.
+
+    **Example:**
+
+    ```pycon
+    >>> import optax
+    >>> import fallline as fl
+    >>> problem = fl.Objective(lambda x: x**2 + 5, lower_bound=5.0)
+    >>> solution = fl.minimize(problem, 8.0, fl.optimizer(optax.sgd, learning_rate=0.25), stop=fl.residual(0.5))
+    >>> print(solution.steps, solution.value)
+    4 5.25
+    ```
+    """
     check_nonnegative("tolerance", tolerance)
     return _Residual(tolerance)
 
@@ -193,6 +239,16 @@ def call_budget(cost: float, **weights: float) -> StoppingRule:
 
     **Arguments:** `weights` — the price of one call by oracle name; by default a gradient costs 1, a value 0.5, an HVP
     2 and a minibatch 1. The problem's `prices` hold those of other oracles.
+
+    **Example:**
+
+    ```pycon
+    >>> import optax
+    >>> import fallline as fl
+    >>> solver = fl.optimizer(optax.sgd, learning_rate=0.01)
+    >>> print(fl.minimize(lambda x: x**2, 8.0, solver, stop=fl.call_budget(50)).calls.as_dict())
+    {'gradient': 50}
+    ```
     """
     check_positive("cost", cost)
     return _CallBudget(cost, cost_vector(weights))
@@ -218,7 +274,20 @@ class _TimeLimit(StoppingRule):
 
 
 def time_limit(seconds: float) -> StoppingRule:
-    """Stop after this much run time. It is checked about twice a second, and cannot be used inside `jit`."""
+    """Stop after this much run time. It is checked about twice a second, and cannot be used inside `jit`.
+
+    **Example:**
+
+    ```pycon
+    >>> import jax.numpy as jnp
+    >>> import optax
+    >>> import fallline as fl
+    >>> solver = fl.optimizer(optax.adam, learning_rate=0.01)
+    >>> solution = fl.minimize(lambda x: jnp.abs(x), 8.0, solver, steps=10**9, stop=fl.time_limit(1))
+    >>> print(solution.status.met)
+    time_limit(1)
+    ```
+    """
     check_positive("seconds", seconds)
     return _TimeLimit(seconds)
 

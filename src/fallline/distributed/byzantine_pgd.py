@@ -184,6 +184,20 @@ def byzantine_pgd(
     last perturbations.
 
     **Raises:** `InputError` for numbers that are not positive, for `reads`, and as `Round` does.
+
+    **Example:** One of nine workers is Byzantine. The run leaves the saddle point at 0 and ends at a minimum, (0, ±1).
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> from fallline import distributed as fd
+    >>> loss = lambda x, z: x[0] ** 2 + (x[1] ** 2 - 1) ** 2 + z * x[0]
+    >>> problem = fd.Sharded(loss, fd.shard(np.random.default_rng(0).normal(0, 0.01, 90), workers=9))
+    >>> attack = fd.SignFlip(1, scale=10.0)
+    >>> solver = fd.byzantine_pgd(0.1, fd.Median(), gradient_threshold=0.01, radius=0.1, distance=0.5, attack=attack)
+    >>> print(abs(fl.minimize(problem, np.zeros(2), solver, steps=2000, key=0).x).round(1))
+    [0. 1.]
+    ```
     """
     numbers = {
         "step_size": step_size,

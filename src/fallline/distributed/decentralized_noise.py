@@ -161,6 +161,20 @@ def decentralized_noise(
     - `optimizer`: a function from η to an Optax optimizer. Its state is new in each round.
 
     **Raises:** `InputError` for a number out of range or an unknown name.
+
+    **Example:** Linear regression on four workers, with gradients taken at noisy weights.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> from fallline import distributed as fd
+    >>> X = np.random.default_rng(0).normal(size=(400, 2))
+    >>> loss = lambda w, batch: (batch[0] @ w - batch[1]) ** 2 / 2
+    >>> problem = fd.Sharded(loss, fd.shard((X, X @ [2.0, -1.0]), workers=4), batch_size=16)
+    >>> solver = fd.decentralized_noise(0.01, scale=0.05)
+    >>> print(fl.minimize(problem, np.zeros(2), solver, key=0).x.round(1))
+    [ 2. -1.]
+    ```
     """
     measured = left_open(step_size, scale, threshold, is_plain=optimizer is optax.sgd)
     check_step_size("step_size", step_size := STEP_SIZE if step_size is None else step_size)

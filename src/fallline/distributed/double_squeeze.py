@@ -52,6 +52,20 @@ def double_squeeze(
     - `options`: channel, attack, blocks and exchange, as for `Round`.
 
     **Raises:** `InputError` for a step size that is not positive, and as `Round` does.
+
+    **Example:** Linear regression on four workers, with one bit per coordinate in both directions.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> from fallline import distributed as fd
+    >>> X = np.random.default_rng(0).normal(size=(400, 2))
+    >>> loss = lambda w, batch: (batch[0] @ w - batch[1]) ** 2 / 2
+    >>> problem = fd.Sharded(loss, fd.shard((X, X @ [2.0, -1.0]), workers=4), batch_size=16)
+    >>> solver = fd.double_squeeze(0.1)
+    >>> print(fl.minimize(problem, np.zeros(2), solver, key=0).x.round(1))
+    [ 2. -1.]
+    ```
     """
     if not callable(step_size):
         check_positive("step_size", step_size)

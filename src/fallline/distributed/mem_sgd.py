@@ -117,6 +117,20 @@ def mem_sgd(
     the round. A run warns if the shift is below d/(kW) for W workers.
 
     **Raises:** `InputError` for numbers out of range, a codec without compression, and as `Round` does.
+
+    **Example:** Linear regression in which each worker sends one coordinate per round.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> from fallline import distributed as fd
+    >>> X = np.random.default_rng(0).normal(size=(400, 2))
+    >>> loss = lambda w, batch: (batch[0] @ w - batch[1]) ** 2 / 2
+    >>> problem = fd.Sharded(loss, fd.shard((X, X @ [2.0, -1.0]), workers=4), batch_size=16)
+    >>> solver = fd.mem_sgd(fd.TopK(1), 0.1)
+    >>> print(fl.minimize(problem, np.zeros(2), solver, key=0).x.round(1))
+    [ 2. -1.]
+    ```
     """
     if isinstance(codec, Plain):
         raise InputError("codec", "Plain()", "a codec with compression, such as TopK(1) or RandomK(1)")

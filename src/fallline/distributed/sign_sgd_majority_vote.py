@@ -77,6 +77,20 @@ def sign_sgd_majority_vote(
 
     **Raises:** `InputError` for numbers out of range, and as `Round` does, for example if half of the workers or more
     are Byzantine.
+
+    **Example:** Linear regression on five workers, one of which flips its signs.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> from fallline import distributed as fd
+    >>> X = np.random.default_rng(0).normal(size=(400, 2))
+    >>> loss = lambda w, batch: (batch[0] @ w - batch[1]) ** 2 / 2
+    >>> problem = fd.Sharded(loss, fd.shard((X, X @ [2.0, -1.0]), workers=5), batch_size=16)
+    >>> solver = fd.sign_sgd_majority_vote(0.005, attack=fd.SignFlip(1))
+    >>> print(fl.minimize(problem, np.zeros(2), solver, key=0).x.round(1))
+    [ 2. -1.]
+    ```
     """
     if not callable(step_size):
         check_positive("step_size", step_size)

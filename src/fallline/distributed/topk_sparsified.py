@@ -71,6 +71,20 @@ def topk_sparsified(
     - `options`: channel, attack, reads and blocks, as for `Round`.
 
     **Raises:** `InputError` for a step size that is not positive, for an invalid K, and as `Round` does.
+
+    **Example:** Linear regression in which each worker sends its largest coordinate.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> from fallline import distributed as fd
+    >>> X = np.random.default_rng(0).normal(size=(400, 2))
+    >>> loss = lambda w, batch: (batch[0] @ w - batch[1]) ** 2 / 2
+    >>> problem = fd.Sharded(loss, fd.shard((X, X @ [2.0, -1.0]), workers=4), batch_size=16)
+    >>> solver = fd.topk_sparsified(0.1, k=1)
+    >>> print(fl.minimize(problem, np.zeros(2), solver, key=0).x.round(1))
+    [ 2. -1.]
+    ```
     """
     if not callable(step_size):
         check_positive("step_size", step_size)

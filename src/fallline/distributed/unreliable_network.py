@@ -169,6 +169,20 @@ def unreliable_network(
     - `optimizer`: a function from γ to an Optax optimizer.
 
     **Raises:** `InputError` for a number out of range; and when a run begins, for more blocks than workers.
+
+    **Example:** Linear regression on four workers that lose a fifth of their messages.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> from fallline import distributed as fd
+    >>> X = np.random.default_rng(0).normal(size=(400, 2))
+    >>> loss = lambda w, batch: (batch[0] @ w - batch[1]) ** 2 / 2
+    >>> problem = fd.Sharded(loss, fd.shard((X, X @ [2.0, -1.0]), workers=4), batch_size=16)
+    >>> solver = fd.unreliable_network(0.1, loss_rate=0.2)
+    >>> print(fl.minimize(problem, np.zeros(2), solver, key=0).x.round(1))
+    [ 2. -1.]
+    ```
     """
     measured = left_open(step_size, is_plain=optimizer is optax.sgd)
     check_step_size("step_size", step_size := STEP_SIZE if step_size is None else step_size)

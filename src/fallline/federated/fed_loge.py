@@ -188,6 +188,26 @@ def fed_loge(
 
     **Raises:** `InputError` for a number out of range; and when a run begins, for a model whose last layer has no bias,
     one output only, or fewer inputs than outputs.
+
+    **Example:** Three classes with a long tail, split over four clients.
+
+    ```pycon
+    >>> import equinox as eqx
+    >>> import jax
+    >>> import jax.numpy as jnp
+    >>> import numpy as np
+    >>> import optax
+    >>> import fallline as fl
+    >>> rng = np.random.default_rng(0)
+    >>> labels = rng.choice(3, size=(4, 100), p=[0.7, 0.2, 0.1])
+    >>> clients = [(4 * np.eye(3)[y] + rng.normal(0, 0.5, (100, 3)), y) for y in labels]
+    >>> model = eqx.nn.MLP(3, 3, width_size=16, depth=1, key=jax.random.key(0))
+    >>> def loss(model, batch):
+    ...     return optax.softmax_cross_entropy_with_integer_labels(jax.vmap(model)(batch[0]), batch[1])
+    >>> result = fl.federated.train(loss, model, clients, fl.federated.fed_loge(0.05), rounds=30, key=0)
+    >>> print(jax.vmap(result.common)(4 * jnp.eye(3)).argmax(axis=1))
+    [0 1 2]
+    ```
     """
     check_fraction("sparsity", sparsity)
     numbers: dict[str, Any] = {"norm": norm, "aligned_norm": aligned_norm, "head_rate": head_rate}

@@ -127,6 +127,19 @@ def fed_speed(
     - `options`: as for `fed_avg`.
 
     **Raises:** `InputError` for a number out of range, such as a step size of λ or more.
+
+    **Example:** Linear regression over four clients.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> features = np.random.default_rng(0).normal(size=(4, 100, 2))
+    >>> clients = [(X, X @ [2.0, -1.0]) for X in features]
+    >>> loss = lambda w, batch: (batch[0] @ w - batch[1]) ** 2 / 2
+    >>> method = fl.federated.fed_speed()
+    >>> print(fl.federated.train(loss, np.zeros(2), clients, method, key=0).x.round(1))
+    [ 2. -1.]
+    ```
     """
     is_zero = isinstance(radius, int | float) and radius == 0
     fields = settings(step_size, options, with_units=(proximal_step, None if is_zero else radius))

@@ -171,6 +171,21 @@ def fot(
 
     **Raises:** `InputError` for a number out of range; and when a run begins, for a model without layers, or with other
     ones than in `after`.
+
+    **Example:** The second task uses both inputs. Training on it leaves the weight of the first task as it was.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> t = np.random.default_rng(0).normal(size=(4, 100))
+    >>> loss = lambda W, batch: ((batch[0] @ W)[:, 0] - batch[1]) ** 2 / 2
+    >>> first_task = [(np.outer(x, [1, 0]), 2 * x) for x in t]
+    >>> second_task = [(np.outer(x, [1, 1]), -x) for x in t]
+    >>> first = fl.federated.train(loss, np.zeros((2, 1)), first_task, fl.federated.fot(0.05), key=0)
+    >>> second = fl.federated.train(loss, first.x, second_task, fl.federated.fot(0.05, after=first), key=0)
+    >>> print(first.x.ravel().round(1), second.x.ravel().round(1))
+    [2. 0.] [ 2. -3.]
+    ```
     """
     centered, fields = threshold is None, settings(step_size, options, with_units=(threshold,))
     check_positive("threshold", threshold := 0.95 if threshold is None else threshold)

@@ -380,6 +380,18 @@ def niw_meta(
 
     **Raises:** `InputError` before the training is compiled: for fewer than two tasks, for a task that is empty, not
     finite or unlike the first, for a loss that is not one number a row, and for matrices of over 2,000 parameters.
+
+    **Example:** Each of 50 tasks has its own mean, drawn from N(3, 2²). The learned prior is near that distribution.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> rng = np.random.default_rng(0)
+    >>> tasks = [rng.normal(mean, 1, size=5) for mean in rng.normal(3, 2, size=50)]
+    >>> prior = fl.inference.niw_meta(lambda mean, y: (y - mean) ** 2 / 2, 0.0, tasks)
+    >>> print(f"{prior.x:.1f} ± {prior.spread:.1f}")
+    3.2 ± 1.8
+    ```
     """
     key, (x, rebuild) = check_key(key, "niw_meta"), inputs.split(x0)
     trace = functools.partial(_traced_losses, loss, x, rebuild)

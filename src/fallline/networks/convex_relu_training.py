@@ -151,6 +151,17 @@ def convex_relu(
       the columns as they were given. Without it there is a warning where their units decide the answer.
 
     **Raises:** `InputError` for other networks, and for "all" where there are more than 10,000: with their number.
+
+    **Example:** Fit |x| with a certified bound on the objective of every network of any width.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> x = np.linspace(-1, 1, 9)[:, None]
+    >>> result = fl.networks.convex_relu(x, abs(x[:, 0]), penalty=0.01)
+    >>> print(f"value {result.value:.2f}, lower bound {result.bound:.2f}")
+    value 0.02, lower bound 0.02
+    ```
     """
     check_positive("penalty", penalty)
     check_nonnegative("radius", radius)

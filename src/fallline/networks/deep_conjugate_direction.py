@@ -182,6 +182,17 @@ def deep_conjugate_direction(
     **Returns:** the `Solution`; its `gradient_norm` is ‖b − Ax‖.
 
     **Raises:** `InputError` for data that cannot be used, and an operator that is not symmetric.
+
+    **Example:** Solve a one-dimensional Poisson problem. Without a network from `learn_directions` this is conjugate
+    gradients.
+
+    ```pycon
+    >>> import jax.numpy as jnp
+    >>> import fallline as fl
+    >>> laplacian = lambda x: jnp.convolve(x, jnp.array([-1.0, 2.0, -1.0]), mode="same")
+    >>> print(fl.networks.deep_conjugate_direction(laplacian, jnp.ones(5)).x.round(2))
+    [2.5 4.  4.5 4.  2.5]
+    ```
     """
     b = as_floats("b", b, "a real array")
     product = _as_product(product, b)

@@ -130,6 +130,17 @@ def prune(
 
     **Raises:** `InputError` for numbers out of range, for a `minimum` that needs more weights than are to be left, and
     where there is nothing to prune.
+
+    **Example:** Half of the weights are removed: the smallest of both layers together.
+
+    ```pycon
+    >>> import jax.numpy as jnp
+    >>> import fallline as fl
+    >>> model = {"first": jnp.array([[4.0, -0.25], [0.5, 0.125]]), "second": jnp.array([[-3.0, 2.0]])}
+    >>> pruned = fl.networks.prune(model, 0.5).model
+    >>> print(pruned["first"].ravel(), pruned["second"].ravel())
+    [4. 0. 0. 0.] [-3.  2.]
+    ```
     """
     check_fraction("sparsity", sparsity)
     check_choice("method", method, _METHODS)

@@ -232,6 +232,19 @@ def bayesian_network_actor_critic(
     the start. A later reward that is not finite ends the run as diverged, with a policy from before it.
 
     **Source:** Chen and Zhang, ICML 2023.
+
+    **Example:** Two agents earn 1 when they choose the same of three actions. A random policy earns a third.
+
+    ```pycon
+    >>> import jax.numpy as jnp
+    >>> import fallline as fl
+    >>> reset = lambda key: (jnp.eye(2), ())
+    >>> step = lambda key, state, actions: (jnp.eye(2), state, 1.0 * (actions[0] == actions[1]), False)
+    >>> game = fl.policy.Environment(reset, step, actions=3, horizon=1, agents=2)
+    >>> run = fl.policy.bayesian_network_actor_critic(game, "line", steps=100)
+    >>> print(f"{run.measures['total_reward']:.1f}")
+    1.0
+    ```
     """
     problem = TeamProblem(environment, discount)
 

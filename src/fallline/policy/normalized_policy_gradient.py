@@ -322,6 +322,16 @@ def normalized_policy_gradient(
     from the start. A later reward that is not finite ends the run as diverged, with a policy from before it.
 
     **Source:** Fatkhullin, Barakat, Kireeva and He, ICML 2023.
+
+    **Example:** Learn to push a point mass to the origin. Success means that the total reward rose by two standard
+    errors.
+
+    ```pycon
+    >>> import fallline as fl
+    >>> run = fl.policy.normalized_policy_gradient(fl.policy.point_mass(), steps=500)
+    >>> print(run.success)
+    True
+    ```
     """
     problem = PolicyProblem(environment, discount)
 

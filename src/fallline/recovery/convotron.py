@@ -261,6 +261,19 @@ def convotron(
     **Returns:** the `Solution`, with its `misfit`; `x` is the filter.
 
     **Raises:** `InputError` where an argument cannot be used.
+
+    **Example:** Learn a filter of three weights from examples of the layer's output.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> X = np.random.default_rng(0).normal(size=(500, 8))
+    >>> X = np.concatenate([X, -X])
+    >>> patches = np.lib.stride_tricks.sliding_window_view(X, 3, axis=1)
+    >>> y = np.maximum(patches @ [1.0, -2.0, 0.5], 0).mean(axis=1)
+    >>> print(fl.recovery.convotron(X, y, 3).x.round(2))
+    [ 1.  -2.   0.5]
+    ```
     """
     problem = OneFilter(
         X, y, filter_shape, stride=stride, patches=patches, first_alone=first_alone, leak=leak, batch_size=batch_size

@@ -90,6 +90,19 @@ def blind_deconvolution(
     **Returns:** a `Deconvolved` with `signal` and `filter`; `print` it to read how well they explain the data.
 
     **Raises:** `InputError` where an argument cannot be used. Warns where there are fewer data than unknowns.
+
+    **Example:** Recover a blur of three taps from eight masked exposures of an unknown signal.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> rng = np.random.default_rng(0)
+    >>> signal, masks = rng.random(64), rng.choice([-1.0, 1.0], (8, 64))
+    >>> data = sum(tap * np.roll(masks * signal, k, axis=1) for k, tap in enumerate([0.5, 0.25, 0.25]))
+    >>> result = fl.recovery.blind_deconvolution(masks, data, blur=3)
+    >>> print(result.filter.round(2), f"largest error of the signal {abs(result.signal - signal).max():.2f}")
+    [0.5  0.25 0.25] largest error of the signal 0.00
+    ```
     """
     codes = as_floats("codes", codes, "masks of shape (L, *signal), or a matrix of shape (m, n)", complex=True)
     data = as_floats("data", data, "an array of numbers", complex=True)

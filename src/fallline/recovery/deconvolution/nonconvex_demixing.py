@@ -157,6 +157,21 @@ def nonconvex_demixing(
 
     **Raises:** `InputError` where an argument cannot be used, such as equal codes for two sources. Warns where there
     are fewer data than unknowns.
+
+    **Example:** Separate two signals of 8 samples, each sent through an unknown filter of 3 taps, from their sum.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> rng = np.random.default_rng(0)
+    >>> codes, signals = rng.normal(size=(2, 256, 8)), rng.normal(size=(2, 8))
+    >>> filters = np.array([[0.6, 0.3, 0.1], [0.2, 0.7, 0.1]])
+    >>> data = sum(filters[i, k] * np.roll(codes[i] @ signals[i], k) for i in range(2) for k in range(3))
+    >>> result = fl.recovery.nonconvex_demixing(codes, data, taps=3)
+    >>> print(np.asarray(result.filter, float).round(2))
+    [[0.6 0.3 0.1]
+     [0.2 0.7 0.1]]
+    ```
     """
     check_choice("loss", loss, ("squared", "absolute"))
     check_positive("step_size", step_size)

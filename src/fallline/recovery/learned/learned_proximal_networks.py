@@ -216,6 +216,18 @@ def learned_proximal_networks(
     **Returns:** a `LearnedProximal`, to be called with noisy signals, or given to `plug_and_play`.
 
     **Raises:** `InputError` where an argument cannot be used.
+
+    **Example:** The samples lie near −1 and 1, so the denoiser moves its input to the nearer of the two.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> rng = np.random.default_rng(0)
+    >>> samples = rng.choice([-1.0, 1.0], (2000, 1)) + 0.02 * rng.normal(size=(2000, 1))
+    >>> denoise = fl.recovery.learned_proximal_networks(samples, noise=0.5, hidden=16, steps=3000)
+    >>> print(denoise(np.array([[-0.6], [1.4]])).ravel().round(1))
+    [-1.  1.]
+    ```
     """
     expected = f"a real array of shape (count, *signal) with a count of at least {_FEWEST}"
     data = np.asarray(as_floats("samples", samples, expected))
