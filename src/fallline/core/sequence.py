@@ -172,13 +172,9 @@ def sequence(*stages: Any) -> Sequence:
 
     A rule on the value or the gradient costs one more oracle call at each step if the solver does not compute them.
 
-    **Raises:** `InputError` for fewer than two stages, for anything but such pairs, and for a time limit.
+    **Returns:** a solver for `minimize`.
 
-    ```python
-    search = fl.optimizer(optax.adam, learning_rate=0.1)
-    polish = fl.optimizer(optax.lbfgs)
-    fl.minimize(loss, x0, fl.sequence((search, 200), polish))
-    ```
+    **Raises:** `InputError` for fewer than two stages, for anything but such pairs, and for a time limit.
 
     **Example:** 200 steps of Adam, then L-BFGS, on Rosenbrock's function.
 

@@ -114,6 +114,8 @@ def below(measure: str, tolerance: float) -> StoppingRule:
 
     **Arguments:** `measure` — one of the names in the problem's `measures`: `"value"`, `"infeasibility"`, …
 
+    **Returns:** a stopping rule for `stop=`; rules combine with `|` and `&`.
+
     **Example:** Each step halves x.
 
     ```pycon
@@ -133,6 +135,10 @@ def below(measure: str, tolerance: float) -> StoppingRule:
 
 def gradient_norm(tolerance: float) -> StoppingRule:
     """Stop when ‖∇f(x)‖ ≤ `tolerance` (Euclidean norm over all leaves).
+
+    **Arguments:** `tolerance` — the absolute bound on the norm.
+
+    **Returns:** a stopping rule for `stop=`; rules combine with `|` and `&`.
 
     **Example:** Each step halves x.
 
@@ -174,6 +180,10 @@ def decrease(tolerance: float, window: int = 100) -> StoppingRule:
 
     Where the value is computed for the records only, `window` counts records.
 
+    **Arguments:** `tolerance` — the least decrease, as a fraction of the value; `window` — a number of steps.
+
+    **Returns:** a stopping rule for `stop=`; rules combine with `|` and `&`.
+
     **Example:**
 
     ```pycon
@@ -203,6 +213,10 @@ class _Residual(StoppingRule):
 
 def residual(tolerance: float) -> StoppingRule:
     """Stop when f(x) is at most `tolerance` above the problem's declared lower bound.
+
+    **Arguments:** `tolerance` — the absolute distance from the bound.
+
+    **Returns:** a stopping rule for `stop=`; rules combine with `|` and `&`.
 
     **Example:**
 
@@ -237,8 +251,10 @@ class _CallBudget(StoppingRule):
 def call_budget(cost: float, **weights: float) -> StoppingRule:
     """Stop when the oracle calls cost at least `cost`, counted in gradients.
 
-    **Arguments:** `weights` — the price of one call by oracle name; by default a gradient costs 1, a value 0.5, an HVP
+    **Arguments:** `weights` — the cost of one call by oracle name; by default a gradient costs 1, a value 0.5, an HVP
     2 and a minibatch 1. The problem's `prices` hold those of other oracles.
+
+    **Returns:** a stopping rule for `stop=`; rules combine with `|` and `&`.
 
     **Example:**
 
@@ -275,6 +291,10 @@ class _TimeLimit(StoppingRule):
 
 def time_limit(seconds: float) -> StoppingRule:
     """Stop after this much run time. It is checked about twice a second, and cannot be used inside `jit`.
+
+    **Arguments:** `seconds` — the wall-clock limit.
+
+    **Returns:** a stopping rule for `stop=`; rules combine with `|` and `&`.
 
     **Example:**
 
