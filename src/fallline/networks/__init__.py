@@ -26,6 +26,7 @@ from .mean_field_dynamics import UnitPotential, mean_field_sgd, unit_potential
 from .mean_field_flow import ParticlePath, mean_field_flow, radial_risk
 from .neural_pde import NeuralSolution, neural_pde
 from .neuron_birth_death import BirthDeathState, birth_death
+from .periodic_pde import periodic_neural_pde
 from .robust_accuracy import RobustAccuracy, robust_accuracy
 from .robust_training import adversarial
 from .scene_labels import masked_loss, stratified_masks
@@ -79,6 +80,7 @@ __all__ = [
     "mean_field_flow",
     "mean_field_sgd",
     "neural_pde",
+    "periodic_neural_pde",
     "piecewise_linear_network",
     "product_network",
     "project_conv_norm",

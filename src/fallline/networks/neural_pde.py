@@ -37,6 +37,7 @@ boundary, and E has no minimum at the solution then.
 Use it for smooth equations on cubes of up to three dimensions, some more if few modes matter. Where f is not 0 on the
 boundary the modes fall slowly: for f = 1 the bound on the error is 10⁻⁴ in one dimension and 2 · 10⁻² in three. Where f
 jumps, the bound is only an estimate, and can be half of the true error. For other domains take finite elements.
+In many dimensions, `periodic_neural_pde` solves equations with periodic boundaries and a polynomial reaction.
 """
 
 from __future__ import annotations

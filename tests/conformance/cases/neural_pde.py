@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from fallline.networks import CosineNetwork, NeuralSolution, neural_pde
+from fallline.networks import CosineNetwork, NeuralSolution, neural_pde, periodic_neural_pde
 
 
 def source(x: Any) -> Any:
@@ -19,4 +19,5 @@ CALLS = {
     CosineNetwork: None,
     NeuralSolution: None,
     neural_pde: {"source": source, "reaction": reaction},
+    periodic_neural_pde: {"frequencies": [[1, 0]], "amplitudes": [1.0], "reaction": [0, 1]},
 }

@@ -1,6 +1,7 @@
 """Networks for elliptic equations: how the descent converges, what sampling costs, and Deep Ritz beside them.
 
-All equations have the reaction u³ and a source for which the solution is known: a product of sines and half of another.
+The equations with zero boundaries have the reaction u³ and a source for which the solution is known: a product of
+sines and half of another.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import optax
 from ...networks.cosine_network import drawn_modes
 from ...networks.elliptic_equation import EllipticEquation, barron_norm
 from ...networks.neural_pde import descend, neural_pde
+from ...networks.periodic_pde import periodic_neural_pde
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import COLORS, curves
 from ..statistics import first_below
@@ -289,4 +291,34 @@ COMPARISON = Claim(
     draw=_draw_both,
 )
 
-CLAIMS = (DESCENT, SAMPLING, COMPARISON)
+
+# ---- many dimensions --------------------------------------------------------------------------------
+
+
+def _rings(track: Track, dimensions: tuple[int, ...], width: int | None) -> Measured:
+    """Each term of the source couples two neighboring coordinates of a ring; its amplitudes sum to 200."""
+    errors: dict[str, float] = {}
+    for d in track(dimensions, "dimensions"):
+        ring = np.eye(d) + np.roll(np.eye(d), 1, axis=1)
+        errors[str(d)] = periodic_neural_pde(ring, np.full(d, 200 / d), [0, 20, 0, 10], width or d).error
+    return errors
+
+
+DIMENSIONS = Claim(
+    name="many-dimensions",
+    statement="For a source of bounded Barron norm that couples all coordinates, the number of units that solves "
+    "−Δu + 20u + 10u³ = f to 1% does not grow exponentially with the dimension: 320 suffice from 5 to 40 dimensions.",
+    refuted_by="a bound on the relative error above 1% in one of the dimensions.",
+    kind="bound",
+    source="the abstract; the equation is ours, and its boundaries are periodic where the paper's are zero",
+    tolerance="1% and 320 units are ours. The step size rule and the truncation were changed after a first run, whose "
+    "bounds were 4%, 3% and 27% in 10, 20 and 40 dimensions. Nothing is random.",
+    build=lambda scale, seeds: ({"dimensions": (5, 20) if scale is Scale.SMOKE else (5, 10, 20, 40)}, []),
+    measure=_rings,
+    method={"width": 320},
+    control={"width": None},
+    differs="only as many units as the source has, which suffice for a linear equation",
+    judge=lambda measured: [Check(f"{d} dimensions: bound on the error", e, "<=", 0.01) for d, e in measured.items()],
+)
+
+CLAIMS = (DESCENT, SAMPLING, COMPARISON, DIMENSIONS)
