@@ -52,7 +52,7 @@ class _Waves(NamedTuple):
 def _collected(codes: np.ndarray, c: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """The first place of each code, the codes, and the sums of their coefficients."""
     unique, first, group = np.unique(codes, return_index=True, return_inverse=True)
-    return first, unique, np.bincount(group, c.real) + 1j * np.bincount(group, c.imag)
+    return first, unique, np.bincount(group, np.real(c)) + 1j * np.bincount(group, np.imag(c))
 
 
 def _sum(*parts: _Waves) -> _Waves:
@@ -132,8 +132,9 @@ def periodic_neural_pde(frequencies: Any, amplitudes: Any, reaction: Any, width:
             shift = max(shift, min(2 * shift, (least + steepest) / 2))  # with the last one every step contracts
     error = _dual_norm(off, least) / math.sqrt(least) + dropped / least
     half = u.codes >= 0
-    outer = np.where(u.codes[half] == 0, 1, 2) * u.c[half].real
-    network = CosineNetwork(2 * np.pi * u.k[half], np.zeros(len(outer)), outer)
+    outer = np.where(u.codes[half] == 0, 1, 2) * np.real(u.c[half])
+    layers: tuple[Any, Any, Any] = 2 * np.pi * u.k[half], np.zeros(len(outer)), outer
+    network = CosineNetwork(*layers)
     size, barron = float(np.linalg.norm(u.c)), float(np.sum((1 + np.linalg.norm(u.k, axis=1)) * np.abs(u.c)))
     return NeuralSolution(network, error / size if size else (np.inf if error else 0.0), 0.0, outer, barron, steps)
 
