@@ -94,13 +94,14 @@ def test_replies_that_are_lost_or_spoiled_count_on_neither_side(x64):
         assert_allclose(fit.x[0], state.x[0], atol=1e-12)
 
 
-def test_a_node_with_another_method_or_model_is_refused_and_silence_ends_the_run(x64):
+def test_a_node_with_another_method_or_model_is_refused_and_silence_interrupts_the_run(x64):
     wider = np.ones((2, 7)), np.ones((7, 2)), np.zeros(2)
     agreements = [agreement(ff.fed_avg()), agreement(ff.fed_prox()), agreement(ff.fed_avg(), wider)]
     fit, _, said = run(agreements, lambda node, asked, reply: None if asked["kind"] == "ask" else reply)
     assert said[0] == "node 1 is refused: it has the method FedProx, not FedAvg"
     assert said[1].startswith("node 2 is refused: it has the model float64[2,7]")
-    assert fit.status.ending is Ending.DIVERGED and said[1] in str(fit)
+    assert fit.status.ending is Ending.INTERRUPTED and not fit.success
+    assert said[1] in str(fit) and "no node has answered" in str(fit)
     assert agreement(ff.fed_avg(0.2)).terms != agreements[0].terms
     with pytest.raises(InputError, match="method: got DoubleSqueeze"):
         agreement(fd.double_squeeze(0.1))

@@ -58,7 +58,7 @@ def excess(variant, weights, offset):
 
 def regress(variant, method, **options):
     start = {"w": np.zeros(3), "b": np.zeros(())}
-    return ff.train(squares, start, clients_of(variant, TARGETS), method, held_out=0, **options)
+    return ff.train(squares, start, clients_of(variant, TARGETS), method, held_out=0, key=0, evaluate=True, **options)
 
 
 @pytest.mark.parametrize("name", METHODS | ONLY_FLAGGED)

@@ -13,6 +13,8 @@ import jax
 from jax.experimental.compilation_cache import compilation_cache
 from jaxtyping import PyTree
 
+from ..core.array_file import decoding, read_arrays, write_arrays
+from ..core.checkpoint import Checkpoint
 from ..core.errors import FalllineError, InputError, RunError, check_count, check_positive
 
 if TYPE_CHECKING:
@@ -51,42 +53,53 @@ def apps(
     on_server: Callable[[Any, Any], Any] = _nothing,
     on_node: Callable[[Any, PyTree], Any] = _nothing,
     cache: str | Path | None = "~/.cache/fallline",
+    checkpoint: str | Path | None = None,
+    evaluate: bool | None = None,
+    statistics: str = "averaged",
 ) -> Apps:
     """The `ServerApp` and the `ClientApp` that `flwr run` starts.
 
     Write `both = apps(…)` in a module, and name `module:both.server` and `module:both.client` in the app's
     `pyproject.toml`: Flower does not find names that come from unpacking a pair.
 
-    A node that does not answer in time, or sends NaN, is left out of that round and named in the log. A node with
-    another method, another shape of the model, or a table with other columns than most have, is refused. Clients are
-    numbered in the order of the `partition-id` in their nodes' configurations. Functions, such as the loss or a
-    schedule, are not compared.
+    A node that does not answer in time, or whose reply is malformed or NaN, is left out of that round and named in the
+    log. A node with another method, another shape of the model, or a table with other columns than most have, is
+    refused. Clients are numbered in the order of the `partition-id` in their nodes' configurations. A restarted node
+    is recognized by that id and its number of rows. Functions, such as the loss or a schedule, are not compared.
 
     **Arguments:**
     - `method`: one with a server: any of `fallline.federated`, and `diff2` and `decentralized_noise`.
-    - `loss`, `x0`, `rounds`, `batch_size`, `held_out` (a share), `weights`: as for `fallline.federated.train`.
+    - `loss`, `x0`, `rounds`, `batch_size`, `held_out` (a share), `weights`, `evaluate`, `statistics`: as for
+      `fallline.federated.train`.
     - `load`: `load(context)` returns a node's own arrays, such as `(X, y)`, the same at each call. They stay there.
     - `nodes`: the run begins when so many are connected, with all that are.
     - `key`: with a seed, the run is that of `train` up to rounding. With None every party draws its own secret random
       numbers, which privacy needs.
-    - `timeout`: the seconds to wait for the nodes, at the start and for each answer.
-    - `callback`: `callback(round, model)` runs on the server after each round; a true result ends the run. Save the
-      model there: a run of Flower cannot be resumed, but another one can start from that model.
+    - `timeout`: the seconds to wait for the nodes, at the start, for each answer, and in an outage. After a
+      longer outage the run ends as interrupted.
+    - `callback`: `callback(round, model)` runs on the server after each round; a true result ends the run.
     - `on_server`: `on_server(context, trained)` gets the result, as of `train` but without a history.
     - `on_node`: `on_node(context, model)` gets the final model on each node, its own if the method makes one.
     - `cache`: a folder for compiled programs on each node, unless JAX has one already; or None. Flower starts a new
       process for every message.
+    - `checkpoint`: a folder on each machine. The server saves every round there, and the same app then resumes the
+      run. Nodes keep what the method remembers, such as the control variates of SCAFFOLD, across restarts.
 
     **Raises:** `InputError` for a bad argument, or without Flower. The server raises `RunError` for too few nodes.
     """
     from ..federated.parties import Agreement, Letter, Server, answer
 
-    agreed = Agreement(method, loss, x0, rounds, batch_size, held_out, weights, key)
+    agreed = Agreement(
+        method, loss, x0, rounds, batch_size, held_out, weights, key, evaluate=evaluate, statistics=statistics
+    )
     check_count("nodes", nodes, 1)
     check_positive("timeout", timeout)
     for name, given in {"load": load, "callback": callback, "on_server": on_server, "on_node": on_node}.items():
         if not callable(given):
             raise InputError(name, type(given).__name__, "a function")
+    if not isinstance(checkpoint, str | Path | None):
+        raise InputError("checkpoint", type(checkpoint).__name__, "a folder, or None")
+    folder = None if checkpoint is None else Path(checkpoint).expanduser()
     try:
         from flwr.app import Message, RecordDict
         from flwr.clientapp import ClientApp
@@ -99,33 +112,40 @@ def apps(
         def post(letters: Mapping[int, Letter]) -> dict[int, Letter]:
             there = letters.keys() & set(grid.get_node_ids())
             sent = [Message(RecordDict(_records(letters[node])), node, "train", ttl=float(timeout)) for node in there]
-            return {
-                reply.metadata.src_node_id: Letter({"error": reply.error.reason or "it failed"})
-                if reply.has_error()
-                else Letter(*_read(reply.content))
-                for reply in (grid.send_and_receive(sent, timeout=timeout) if sent else ())
-            }
+            replies = grid.send_and_receive(sent, timeout=timeout) if sent else ()
+            return {reply.metadata.src_node_id: _reply(reply) for reply in replies}
 
         def after(number: int, model: PyTree) -> Any:
             log.info("round %d of %d", number, rounds)
             return callback(number, model)
 
-        trained = Server(agreed, _connected(grid, nodes, timeout), post, log.warning).train(after)
+        trained = Server(
+            agreed,
+            _connected(grid, nodes, timeout),
+            post,
+            log.warning,
+            connected=lambda: list(grid.get_node_ids()),
+            patience=timeout,
+            checkpoint=folder and folder / "server",
+        ).train(after)
         log.info("%s", trained)
         on_server(context, trained)
 
     def follow(message: Any, context: Any) -> Any:
         _keep_programs(cache)
-        names = [name for name in context.state.config_records if name.startswith(_KEPT)]
-        kept = {name.removeprefix(_KEPT): Letter(*_read(context.state, name)) for name in names}
+        place = context.node_config.get("partition-id")
         try:
-            letter = Letter(*_read(message.content))
+            file = (
+                folder
+                and Path(Checkpoint.of(folder).folder) / f"node-{context.node_id if place is None else int(place)}"
+            )
+            kept, letter = _recalled(context.state, file), Letter(*_read(message.content))
             reply = answer(agreed, load(context), letter, kept, lambda model: on_node(context, model))
+            if letter.words["kind"] in ("start", "ask"):
+                _remember(context.state, file, kept)
         except FalllineError as error:
             reply = Letter({"error": str(error)})
-        for name, letter in kept.items():
-            context.state.update(_records(letter, _KEPT + name))
-        reply.words["place"] = int(context.node_config.get("partition-id", 0))
+        reply.words["place"] = None if place is None else int(place)
         return Message(RecordDict(_records(reply)), reply_to=message)
 
     server.main()(lead)
@@ -147,6 +167,45 @@ def _read(records: Any, name: str = "letter") -> tuple[Any, Any]:
     """Its words and arrays again."""
     arrays = records[f"{name}, arrays"]
     return json.loads(records[name]["words"]), [arrays[str(i)].numpy() for i in range(len(arrays))]
+
+
+def _reply(message: Any) -> Letter:
+    """The letter in a node's reply, or a refusal that says why there is none."""
+    from ..federated.parties import Letter
+
+    if message.has_error():
+        return Letter({"error": message.error.reason or "it failed"})
+    try:
+        words, arrays = _read(message.content)
+        return Letter({**words}, arrays)
+    except (LookupError, TypeError, ValueError, AttributeError, EOFError, RecursionError):
+        return Letter({"error": "its reply is empty or malformed"})
+
+
+def _recalled(state: Any, file: Path | None) -> dict[str, Letter]:
+    """What a node has kept: in its file, or else in Flower's state, which a restart empties."""
+    from ..federated.parties import Letter
+
+    if file is None:
+        names = [name for name in state.config_records if name.startswith(_KEPT)]
+        return {name.removeprefix(_KEPT): Letter(*_read(state, name)) for name in names}
+    if not file.exists():
+        return {}
+    arrays, about = read_arrays(file)
+    with decoding(file):
+        letters = about["letters"].items()
+        return {name: Letter(words, [arrays[f"[{name!r}][{i}]"] for i in range(n)]) for name, (words, n) in letters}
+
+
+def _remember(state: Any, file: Path | None, kept: Mapping[str, Letter]) -> None:
+    if file is not None:
+        about = {"kind": "node", "letters": {name: (letter.words, len(letter.arrays)) for name, letter in kept.items()}}
+        write_arrays(file, {name: list(letter.arrays) for name, letter in kept.items()}, about)
+        return
+    for name in [name for name in state if name.startswith(_KEPT)]:
+        del state[name]
+    for name, letter in kept.items():
+        state.update(_records(letter, _KEPT + name))
 
 
 def _connected(grid: Any, count: int, timeout: float) -> list[int]:

@@ -17,7 +17,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float
 
-__all__ = ["call_host", "host_errors"]
+__all__ = ["call_host", "host_errors", "reported"]
 
 
 def call_host(
@@ -46,17 +46,24 @@ class _Callback:
         vectors = [v[..., 0] if words > 1 else v for v in vectors]
         lanes = np.broadcast_shapes(*(v.shape[:-1] for v in vectors))
         rows = [np.broadcast_to(v, (*lanes, v.shape[-1])).reshape(-1, v.shape[-1]) for v in vectors]
-        try:
+        with reported():
             answers = np.stack([np.atleast_1d(self.function(*row)) for row in zip(*rows, strict=True)])
-        except BaseException as error:
-            _raised.append(error)
-            raise
         with np.errstate(over="ignore"):  # a number too large for the dtype of the run becomes infinite
             answers = answers.astype(self.dtype)
         return answers.view(np.uint32).reshape(*lanes, -1, *([words] if words > 1 else []))
 
 
 _raised: deque[BaseException] = deque(maxlen=16)  # by functions on the host; JAX passes on their text only
+
+
+@contextmanager
+def reported() -> Generator[None]:
+    """Inside a callback: keep its error for `host_errors`."""
+    try:
+        yield
+    except BaseException as error:
+        _raised.append(error)
+        raise
 
 
 @contextmanager

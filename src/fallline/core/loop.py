@@ -20,7 +20,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from . import pacing, trees
+from . import model_state, pacing, trees
 from .calls import COST, Calls, exact, saturated
 from .checkpoint import Checkpoint, Keeper
 from .chunk import (
@@ -49,6 +49,7 @@ from .progress import Bar, Progress, check_progress, compile_clock, interruptibl
 from .records import in_words
 from .resume import Resumed
 from .run_identity import identify
+from .secret_keys import secret_key
 from .setup import Setup, prepare
 from .solution import Solution
 from .solver import Solver
@@ -85,6 +86,8 @@ def run(
         raise InputError("callback", repr(callback), "a function of a Progress, or None")
     check_progress(progress)
     check_flag("throw", throw)
+    if key is None and isinstance(solver, Solver) and solver.is_private:
+        key, record = secret_key(checkpoint), () if record is None else record
     setup = prepare(problem, x0, solver, args, has_aux, steps, stop, key, record, every)
     given = problem.declared if isinstance(problem, Prepared) else problem
     written = given.value if isinstance(given, Problem) else lambda x: given(x, *args)
@@ -133,7 +136,7 @@ class _Run:
         history = {name: records[:, i] for i, name in enumerate(self.plan.record)}
         history["step"] = jnp.arange(rows + 1) * every
         return Solution(
-            self.rebuild(end.state.x),
+            self._model(end.state.x),
             end.measures,
             status,
             step,
@@ -239,7 +242,7 @@ class _Run:
             eqx.tree_at(lambda s: s.calls, carry.state, account[0]) if np.any(np.asarray(carry.laps)) else carry.state
         )
         return Solution(
-            self.rebuild(state.x),
+            self._model(state.x),
             measures,
             status,
             np.int32(step),
@@ -251,6 +254,11 @@ class _Run:
             aux=aux,
             warnings=_doubts(measures, columns),
         )
+
+    def _model(self, x: PyTree) -> PyTree:
+        """The final point in the user's form; a network gets its running statistics."""
+        statistics = self.problem.statistics(x) if model_state.has_statistics(self.rebuild) else None
+        return model_state.with_statistics(self.rebuild(x), statistics)
 
     def _begin(self, saved: Resumed | None) -> tuple[Carry, History, float]:
         """The carry, the records and the run time so far, at the start of the run or from a checkpoint."""

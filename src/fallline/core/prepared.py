@@ -8,11 +8,12 @@ from typing import Any
 
 from jaxtyping import PyTree
 
-from . import inputs
+from . import model_state
 from .binding import bind
 from .constraint_forms import with_constraints
 from .errors import check_flag
-from .problem import Objective, Problem
+from .network_sum import NetworkSum
+from .problem import FiniteSum, Objective, Problem
 
 __all__ = ["Prepared", "prepare_problem"]
 
@@ -53,7 +54,12 @@ def prepare_problem(
     **Raises:** `InputError` where one of them cannot be used.
     """
     check_flag("has_aux", has_aux)
-    x, rebuild = inputs.split(x0)
+    has_workers = "workers" in getattr(problem, "oracles", ())
+    training = bool(needs) and constraints is None and (type(problem) is FiniteSum or has_workers)
+    x, rebuild = model_state.split(x0, training=training)
+    if training and isinstance(problem, FiniteSum):
+        is_network = model_state.draws(problem.loss, rebuild) or model_state.has_statistics(rebuild)
+        problem = NetworkSum(problem, rebuild) if is_network else problem
     if constraints is not None and not (isinstance(constraints, list | tuple) and not constraints):
         problem, args, has_aux = with_constraints(problem, constraints, x, rebuild, args, has_aux), (), False
     if not isinstance(problem, Problem):

@@ -130,6 +130,10 @@ class Problem(eqx.Module):
         """The second result of the user's function, if it has one (`has_aux`)."""
         return None
 
+    def statistics(self, x: PyTree) -> list[Array] | None:
+        """The running statistics of a network with the parameters `x`; see `core.model_state`."""
+        return None
+
     def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Problem:
         """The same problem for a point `x` made of arrays only; `rebuild` gives it the form of the user's."""
         return self
@@ -304,7 +308,9 @@ class FiniteSum(EmpiricalRisk):
     """The mean of per-example losses: (1/n) Σᵢ loss(x, data)ᵢ.
 
     **Arguments:**
-    - `loss`: `loss(x, batch) -> losses` of shape `(rows of the batch,)`.
+    - `loss`: `loss(x, batch) -> losses` of shape `(rows of the batch,)`. With a third parameter `key` it gets a new key
+      for each minibatch. A network may be in training mode if `minimize` is given a solver: the result then has the
+      running statistics of the final parameters.
     - `data`: a pytree of arrays with one leading axis of length n.
     - `batch_size`: rows of a minibatch, drawn uniformly with replacement; with None the problem is
       deterministic and methods see the full objective.

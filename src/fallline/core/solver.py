@@ -77,9 +77,11 @@ class Solver(eqx.Module):
     """A method. Numbers among its fields are arguments of the compiled code: changing one never recompiles.
 
     `needs` names the oracles that it calls; `random` says whether it draws random numbers; `takes_few_steps` says that
-    runs with at most `small_point` unknowns are so short that compiling takes longer than computing.
+    runs with at most `small_point` unknowns are so short that compiling takes longer than computing. `is_private`
+    says that it promises differential privacy, so that its default key must be secret.
     """
 
+    is_private: ClassVar[bool] = False
     needs: ClassVar[frozenset[str]] = frozenset({"gradient"})
     random: ClassVar[bool] = False
     takes_few_steps: ClassVar[bool] = False

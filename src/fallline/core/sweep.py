@@ -26,7 +26,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from . import inputs, pacing, trees
+from . import model_state, pacing, trees
 from .calls import Calls, exact
 from .chunk import Carry, Outcome, Plan, Settings, settle, start, take_step
 from .debugging import allows_nonfinite
@@ -125,10 +125,12 @@ def sweep(
     first = prepare(problem, starts[0], rows[0], args, has_aux, steps, stop, seeds[0], record, every)
     if first.plan.keep_last_finite:
         raise InputError("sweep", "a traced value", "a call outside jit and vmap; inside, use vmap of minimize")
+    if model_state.has_statistics(first.rebuild):
+        raise InputError("x0", "a network with running statistics", "one in evaluation mode; or use minimize")
     for row in rows:
         row.check(first.problem, first.x)
     solver = _stacked([with_array_numbers(row, first.dtype) for row in rows], len(seeds), "solvers")
-    xs = _stacked([inputs.split(start)[0] for start in starts], 1, "x0")
+    xs = _stacked([model_state.split(start)[0] for start in starts], 1, "x0")
     xs = jax.tree.map(lambda a: jnp.concatenate([a] * len(rows)), xs)
     lanes_keys = None if first.settings.key is None else jnp.stack(seeds * len(rows))
     settings = dataclasses.replace(first.settings, key=lanes_keys)

@@ -64,7 +64,10 @@ class Client(eqx.Module):
             places = (jax.random.bits(key, (steps, size), jnp.uint32) % first.astype(jnp.uint32)).astype(jnp.int32)
             weights = jnp.full((steps, size), 1 / size)
         places = places if order is None else order[places]
-        return lambda k: Batch(problem.rows_of(self.own, places[k]), weights[k])
+        masks = problem.dropout_key(key)
+        return lambda k: Batch(
+            problem.rows_of(self.own, places[k]), weights[k], None if masks is None else jax.random.fold_in(masks, k)
+        )
 
 
 def descend(

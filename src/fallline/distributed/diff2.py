@@ -22,16 +22,14 @@ Guarantee: the sequence of all models is (ε, δ)-private against the replacemen
 G-Lipschitz, L-smooth losses and n examples in d dimensions, a random iterate has E‖∇f‖² = Õ((LGd)^{2/3} / (nε)^{4/3}),
 where DP-GD has Õ(√d / (nε)).
 
-The privacy does not cover:
-- anybody who knows or guesses the key, from which all noise follows. `key=0` is for experiments. For a release use
-  `jax.random.wrap_key_data(np.frombuffer(os.urandom(8), np.uint32))` and keep it secret. A secret whole number will
-  not do: by default JAX keeps only 32 bits of a seed, and all of those can be tried. JAX's generator is not a
-  cryptographic one, and the proof is for real numbers, not for floating ones;
-- checkpoints, which are as secret as the data;
-- the losses and warnings that `train` and `minimize` record and print, and a run that ends because of them;
+Without a key, the noise comes from the operating system's entropy, and no loss is computed, sent or recorded unless it
+is asked for. The privacy does not cover:
+- anybody who knows or guesses a key that you give: seeds are for experiments. JAX's generator is not a cryptographic
+  one, and the proof is for real numbers, not for floating-point ones;
+- losses that you ask for, the `value` of a result of `minimize`, and checkpoints, which are as secret as the data;
 - tuning: every further run on the same data spends its own ε;
-- the clients' sizes, and who was left out: `train` leaves out a whole client for one NaN in its data;
-- the server, which sees each reply, and with it at most that client's part of the noise.
+- the clients' sizes, and whether their data are finite;
+- the server, unless `noise_by="each"`, which is the default on real machines.
 
 Departures: the result is the last iterate. The account is exact for K = 1. The noise of the local steps is a
 reconstruction; they clip with C₂, and their account assumes that the same client is chosen every time. The gradients of
@@ -54,7 +52,7 @@ import numpy as np
 import optax
 from jaxtyping import Array, Float, PyTree
 
-from ..core import trees
+from ..core import model_state, trees
 from ..core.calls import Calls
 from ..core.errors import InputError, check_choice, check_count, check_fraction, check_positive
 from ..core.problem import Problem
@@ -99,6 +97,7 @@ class Diff2(Federation):
     """See `diff2`. The server remembers v and the model before the current one."""
 
     minimizes: ClassVar[bool] = False
+    is_private: ClassVar[bool] = True
 
     step_size: Any
     epsilon: Any
@@ -110,7 +109,7 @@ class Diff2(Federation):
     restart_share: Any
     local_steps: int = eqx.field(static=True)
     sampled: float = eqx.field(static=True)
-    noise_by: str = eqx.field(static=True)
+    noise_by: str | None = eqx.field(static=True)
     accountant: str = eqx.field(static=True)
     plan: Any = None
 
@@ -129,6 +128,8 @@ class Diff2(Federation):
         is_absent = jnp.isnan(heard.values)
         if self.noise_by == "clients":  # the server makes up for the noise of those who are left out
             deviation = theirs * jnp.linalg.norm(weights * is_absent)
+        elif self.noise_by == "each":
+            deviation = 0.0
         mean = heard.mean + deviation / heard.share * jax.random.normal(noise, v.shape, v.dtype)
         v = jnp.where(is_restart, mean, v + mean)
         if self.local_steps == 1:
@@ -153,13 +154,17 @@ class Diff2(Federation):
         """The task of all clients: the mean of their clipped gradients or differences."""
         x, before, deviation = message
         passes = jnp.where(self._is_restart(client.round), 1, 2) * (client.round < self.plan.rounds)
+        batch, radius = client.everything()._replace(key=client.problem.dropout_key(key)), self._radius(x, before)
         kinds = (
             lambda: jnp.zeros_like(trees.flatten(x)),
-            lambda: _clipped(client, client.everything(), x, None, self.clip),
-            lambda: _clipped(client, client.everything(), x, before, self._radius(x, before)),
+            lambda: _clipped(client, batch, x, None, self.clip),
+            lambda: _clipped(client, batch, x, before, radius),
         )
         mean = jax.lax.switch(passes, kinds)
-        if self.noise_by == "clients":
+        if self.noise_by == "each":  # by its own account, whatever the server says
+            scale = jnp.where(passes == 1, self.plan.of_restarts * self.clip, self.plan.of_differences * radius)
+            deviation = 2 * scale / client.size
+        if self.noise_by in ("clients", "each"):
             mean += deviation.astype(mean.dtype) * jax.random.normal(key, mean.shape, mean.dtype)
         return Reply(mean, None, jnp.zeros(()), _calls(client, passes * client.size))
 
@@ -172,7 +177,8 @@ class Diff2(Federation):
             (y, before, u), (drawing, noise) = carry, jax.random.split(jax.random.fold_in(key, k))
             lots = jax.random.uniform(drawing, (problem.largest,)) - (jnp.arange(problem.largest) >= client.size)
             places = jnp.minimum(jax.lax.top_k(lots, most)[1], client.size - 1)
-            batch = Batch(problem.rows_of(client.own, places), (jnp.arange(most) < size) / size.astype(u.dtype))
+            weights = (jnp.arange(most) < size) / size.astype(u.dtype)
+            batch = Batch(problem.rows_of(client.own, places), weights, problem.dropout_key(drawing))
             radius = self._radius(y, before)
             deviation = (self.plan.of_local_steps * 2 * radius / size).astype(u.dtype)
             u += _clipped(client, batch, y, before, radius) + deviation * jax.random.normal(noise, u.shape, u.dtype)
@@ -220,12 +226,18 @@ class Diff2(Federation):
     def prepared(self, problem: Sharded, x: PyTree, rounds: int) -> tuple[Problem, PyTree, Method]:
         return problem, x, self.planned(int(rounds)) if self.rounds is None else self
 
+    def deployed(self) -> Diff2:
+        return dataclasses.replace(self, noise_by=self.noise_by or "each")
+
     def stopping(self) -> StoppingRule:
         return PrivacyBudget()
 
     def check(self, problem: Problem, x: PyTree) -> None:
         super().check(problem, x)
         assert isinstance(problem, Sharded)
+        if model_state.has_statistics(problem.rebuild):
+            expected = "one with group or layer normalization: batch statistics would reveal examples"
+            raise InputError("x0", "a network with running statistics", expected)
         if self.local_steps > 1 and self.sampled * (fewest := int(np.min(problem.sizes))) < 1:
             raise InputError("sampled", self.sampled, f"at least 1/{fewest}, one row of the smallest client")
 
@@ -234,13 +246,18 @@ class Diff2(Federation):
         beside = f" (the zCDP bound is {bound:.3g})" if self.local_steps == 1 else ""
         return (
             f"privacy of the model for each example: ε = {exact:.3g}{beside} at δ = {float(self.delta):.2g}",
-            "this holds only for a secret, random key, and does not cover the losses shown here, tuning, or the server",
+            "this covers all that leaves a client" if self.noise_by == "each" else "this assumes a trusted server",
         )
 
 
 def _clipped(client: Client, batch: Batch, x: PyTree, minus: PyTree, radius: Any) -> Float[Array, " d"]:
-    found = clipped_gradient(client.problem.losses, x, batch.rows, radius, weights=batch.weights, minus=minus)
-    return trees.flatten(found)
+    problem, count = client.problem, len(batch.weights)
+    keys = None if batch.key is None else jax.random.key_data(jax.random.split(batch.key, count))
+
+    def losses(x: PyTree, one: PyTree) -> Array:
+        return problem.in_mode(None if keys is None else jax.random.wrap_key_data(one[1][0])).losses(x, one[0])
+
+    return trees.flatten(clipped_gradient(losses, x, (batch.rows, keys), radius, weights=batch.weights, minus=minus))
 
 
 def _calls(client: Client, rows: Any) -> Calls:
@@ -259,7 +276,7 @@ def diff2(
     restart_share: float = 0.5,
     local_steps: int = 1,
     sampled: float = 0.05,
-    noise_by: str = "server",
+    noise_by: str | None = None,
     accountant: str = "exact",
 ) -> Diff2:
     """DIFF2 (Murata and Suzuki 2023), for `fallline.federated.train` and `Sharded` problems.
@@ -275,7 +292,8 @@ def diff2(
     - `restart`: T, by default R/4; `restart_share`: the restarts' part of the budget Σ 1/z², in (0, 1).
     - `local_steps`: K. If it is above 1, the rounds alone get the noise for 0.8 ε, and the local steps what is left.
     - `sampled`: the share of its rows that the client draws for a local step, without replacement, in (0, 1).
-    - `noise_by`: the `"server"`, or the `"clients"`, each of whom adds a part.
+    - `noise_by`: the `"server"`, the default in a simulation; the `"clients"`, each of whom adds a part; or `"each"`
+      client all that its own reply needs, the default on Flower. For P equal clients that is √P times as much noise.
     - `accountant`: `"exact"`, or `"zcdp"`, which adds more noise than ε needs.
 
     **Raises:** `InputError` for a number out of range, such as ε ≤ 0; and when a run begins, for an empty sample.
@@ -290,7 +308,8 @@ def diff2(
         if count is not None:
             check_count(name, count, 1)
     check_count("local_steps", local_steps, 1)
-    check_choice("noise_by", noise_by, ("server", "clients"))
+    if noise_by is not None:
+        check_choice("noise_by", noise_by, ("server", "clients", "each"))
     rounds, restart = rounds and int(rounds), restart and int(restart)
     numbers = 1.0 * epsilon, delta, 1.0 * clip, 1.0 * difference_clip, rounds, restart, restart_share
     return Diff2(step_size, *numbers, int(local_steps), float(sampled), noise_by, accountant).planned(rounds or _ROUNDS)

@@ -36,7 +36,7 @@ from .sharded import Sharded
 
 __all__ = [
     "STEP_SIZE", "Answer", "Federation", "FederationState", "Heard", "Method", "Network", "Reply", "Request",
-    "client_of", "left_open",
+    "UpdateLog", "client_of", "left_open",
 ]  # fmt: skip
 
 STEP_SIZE = 0.1  # the default for a curvature of about 1
@@ -88,6 +88,7 @@ class Method(Solver):
     `fallline.federated.train` calls both. `weighs` says whether the method follows the workers' `weights`;
     `differentiates`, whether it asks for gradients; `minimizes`, whether it aims at a minimum of their mean loss; and
     `needs_layers`, whether it finds layers in the model. The first one may be standardized if there are `least_layers`.
+    `needs_input_gradients` says whether it differentiates the loss with respect to the data.
 
     `measured` is what `train` may choose from the data: `"step"`, the step size; `"variables"`, a change of variables
     too; or `""`. See `left_open`.
@@ -98,6 +99,7 @@ class Method(Solver):
     differentiates: ClassVar[bool] = True
     minimizes: ClassVar[bool] = True
     needs_layers: ClassVar[bool] = False
+    needs_input_gradients: ClassVar[bool] = False
     least_layers: ClassVar[int] = 1
 
     measured: str = eqx.field(static=True, default="", converter=_Note, kw_only=True)
@@ -154,6 +156,7 @@ class Request(NamedTuple):
     message: PyTree
     sketch: Callable[[PyTree, PyTree], PyTree] | None
     key: Array
+    is_replayed: bool = False
 
     @property
     def may_repeat(self) -> bool:
@@ -169,6 +172,14 @@ class Request(NamedTuple):
     def sent(self, said: PyTree) -> PyTree:
         """A client's message as it travels."""
         return said if self.sketch is None else self.sketch(said, self.message)
+
+
+class UpdateLog(NamedTuple):
+    """How often the server has changed its model, the last change in compact form, and what replaying it carries on."""
+
+    version: Int[Array, ""]
+    update: PyTree
+    carried: PyTree
 
 
 class FederationState(State):
@@ -195,7 +206,9 @@ class Network:
         """So many different clients, drawn uniformly; all of them for None."""
         return jnp.arange(self.count) if count is None else jax.random.permutation(key, self.count)[:count]
 
-    def ask(self, task: Any, message: PyTree, chosen: Array | None = None, sketch: Any = None) -> Heard:
+    def ask(
+        self, task: Any, message: PyTree, chosen: Array | None = None, sketch: Any = None, *, is_replayed: bool = False
+    ) -> Heard:
         """Send a message to the chosen clients, by default to all, and hear their replies.
 
         **Arguments:**
@@ -203,9 +216,11 @@ class Network:
           be in the message.
         - `sketch`: another one, `(what a client says, message) -> what it sends`, linear in its first argument. A
           simulation applies it once, to the mean.
+        - `is_replayed`: the message is a pair of the model and the rest, and the model does not travel: clients keep
+          theirs up to date with `Federation.replay`.
         """
         chosen = jnp.arange(self.count) if chosen is None else chosen
-        request = Request(task, message, sketch, jax.random.fold_in(self.key, self.requests))
+        request = Request(task, message, sketch, jax.random.fold_in(self.key, self.requests), is_replayed)
         total, values, calls, memories = self.collect(request, chosen)
         self.requests += 1
         state, replied = self.state, ~jnp.isnan(values)
@@ -215,7 +230,7 @@ class Network:
             state,
             calls=state.calls + calls,
             bytes_up=state.bytes_up + replies * (_bytes(total) / self.count),
-            bytes_down=state.bytes_down + len(chosen) * _bytes(message) / self.count,
+            bytes_down=state.bytes_down + len(chosen) * _bytes(message[1] if is_replayed else message) / self.count,
             clients=memories,
             missed=state.missed.at[chosen].add(~replied[chosen]),
             unanswered=state.unanswered.at[chosen].set(True) & (replies == 0) & (self.problem.weights > 0),
@@ -291,6 +306,18 @@ class Federation(Method):
         """One round: the next model, and the server's new memory. Every round makes the same requests."""
         raise NotImplementedError
 
+    def update_log(self, server: PyTree) -> UpdateLog | None:
+        """For a method whose clients rebuild the model from compact updates, the last of these; else None."""
+        return None
+
+    def replay(self, x: PyTree, carried: PyTree, update: PyTree) -> tuple[PyTree, PyTree]:
+        """The model after such an update, and what is carried on to the next one."""
+        raise NotImplementedError
+
+    def deployed(self) -> Federation:
+        """The method with its defaults for real machines."""
+        return self
+
     def finish(self, network: Network, x: PyTree, server: PyTree, key: Array) -> tuple[PyTree, PyTree]:
         """The same for what is done once, after the last round."""
         return x, server
@@ -340,6 +367,8 @@ class Federation(Method):
         is_lost = jnp.sum(clients.state.unanswered) >= jnp.minimum(jnp.sum(problem.weights > 0), _UNANSWERED)
         rounds, value = state.rounds + (part == "round"), jnp.where(is_lost, jnp.nan, 0)
         after = dataclasses.replace(clients.state, x=x, server=server, rounds=rounds, batch_value=value)
+        if part == "round" and (log := self.update_log(server)) is not None:  # every client needs it, sooner or later
+            after = dataclasses.replace(after, bytes_down=after.bytes_down + clients.was_answered * _bytes(log.update))
         return trees.cast_like(after, state)
 
     def step(self, problem: Problem, state: FederationState, *, key: Array | None) -> FederationState:

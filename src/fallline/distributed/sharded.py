@@ -5,6 +5,7 @@ f(x) = 1/n Σ_i f_i(x),   f_i(x) = 1/N Σ_j loss(x, data_ij)
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Mapping
 from typing import Any, ClassVar, NamedTuple
 
@@ -15,7 +16,7 @@ import numpy as np
 from jax.sharding import Mesh
 from jaxtyping import Array, Float, Int, PyTree
 
-from ..core import trees
+from ..core import model_state, trees
 from ..core.calls import COST
 from ..core.errors import InputError, check_count, check_finite_number, check_flag
 from ..core.inputs import as_arrays, as_floats
@@ -24,19 +25,27 @@ from .workers import Workers
 
 __all__ = ["Batch", "Sharded", "shard"]
 
+_DROPOUT = 0x64726F70  # folded into the key of a batch
+_STATISTICS_ROWS = 256  # of a batch for running statistics, where the problem has no batch size
+
 
 class Batch(NamedTuple):
-    """Rows of one worker's data, and their weights. These sum to 1; rows that only fill up the batch have 0."""
+    """Rows of one worker's data, and their weights. These sum to 1; rows that only fill up the batch have 0.
+
+    `key` is for dropout, which is off without one.
+    """
 
     rows: PyTree
     weights: Float[Array, " rows"]
+    key: Array | None = None
 
 
 class Sharded(Problem):
     """The mean over all workers of each worker's mean loss.
 
     **Arguments:**
-    - `loss`: `loss(x, batch) -> losses` of shape `(rows of the batch,)`.
+    - `loss`: `loss(x, batch) -> losses` of shape `(rows of the batch,)`. It may take a `key` too, and the model
+      may be in training mode; the result then has the workers' mean running statistics.
     - `data`: a pytree of arrays of shape (workers, examples, …): see `shard`.
     - `batch_size`: the number of examples that a worker draws for a gradient, uniformly with replacement; with None it
       uses all of its examples.
@@ -57,6 +66,7 @@ class Sharded(Problem):
     workers: Workers
     declared_bound: Any
     rebuild: Any
+    mode: Any = eqx.field(default=None, kw_only=True)  # the key for dropout and the statistics for testing, or None
 
     def __init__(
         self,
@@ -90,7 +100,12 @@ class Sharded(Problem):
 
     @property
     def random(self) -> bool:
-        return self.batch_size is not None
+        return self.batch_size is not None or self.draws
+
+    @property
+    def draws(self) -> bool:
+        """Whether the loss itself is random in training, as with dropout."""
+        return model_state.draws(self.loss, self.rebuild)
 
     @property
     def size(self) -> int:
@@ -129,6 +144,13 @@ class Sharded(Problem):
     def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Sharded:
         return eqx.tree_at(lambda p: p.rebuild, self, rebuild, is_leaf=lambda leaf: leaf is None)
 
+    def in_mode(self, key: Array | None = None, statistics: model_state.Statistics | None = None) -> Sharded:
+        """The problem whose `losses` are those of training with this key, or of testing with these statistics."""
+        if statistics is None and (key is None or not self.draws):
+            return self
+        object.__setattr__(made := copy.copy(self), "mode", (key, statistics))
+        return made
+
     def size_of(self, own: PyTree) -> Any:
         """The number of examples of the worker whose entry of `data` is `own`."""
         return self.size
@@ -144,7 +166,9 @@ class Sharded(Problem):
 
     def losses(self, x: PyTree, batch: PyTree) -> Float[Array, " rows"]:
         """The loss of each row."""
-        losses = self.loss(x if self.rebuild is None else self.rebuild(x), batch)
+        key, statistics = self.mode or (None, None)
+        is_testing = statistics is not None
+        losses, _ = model_state.call_loss(self.loss, self.rebuild, x, batch, key, statistics, is_testing=is_testing)
         rows = jnp.shape(jax.tree.leaves(batch)[0])[0]
         if jnp.shape(losses) != (rows,) or not jnp.issubdtype(losses.dtype, jnp.floating):
             raise InputError(
@@ -162,7 +186,8 @@ class Sharded(Problem):
 
     def local_gradient(self, x: PyTree, batch: Batch) -> tuple[Float[Array, ""], PyTree]:
         """Value and gradient on a batch of one worker."""
-        value, gradient = jax.value_and_grad(lambda x: jnp.sum(batch.weights * self.losses(x, batch.rows)))(x)
+        problem = self.in_mode(batch.key)
+        value, gradient = jax.value_and_grad(lambda x: jnp.sum(batch.weights * problem.losses(x, batch.rows)))(x)
         return value.astype(trees.real_dtype(x)), jax.tree.map(jnp.conj, gradient)
 
     def ask(self, x: PyTree, own: PyTree, key: Array | None) -> tuple[Float[Array, ""], PyTree]:
@@ -170,11 +195,31 @@ class Sharded(Problem):
 
         For complex leaves the gradient is the direction of steepest ascent, as in `Problem.value_and_gradient`.
         """
-        if key is not None:
+        if key is not None and (self.batch_size is not None or not self.draws):
             rows = jax.random.randint(key, (self.batch_size or self.size,), 0, self.size)
             own = jax.tree.map(lambda a: jnp.take(a, rows, axis=0), own)
-        value, gradient = jax.value_and_grad(self.mean_loss)(x, own)
+        value, gradient = jax.value_and_grad(self.in_mode(self.dropout_key(key)).mean_loss)(x, own)
         return value, jax.tree.map(lambda g: jnp.conj(g) if jnp.iscomplexobj(g) else g, gradient)
+
+    def dropout_key(self, key: Array | None) -> Array | None:
+        """The key for the loss, given the one that draws a batch; None if the loss needs none."""
+        return jax.random.fold_in(key, _DROPOUT) if key is not None and self.draws else None
+
+    def local_statistics(self, x: PyTree, own: PyTree) -> model_state.Statistics:
+        """The running statistics of a network with the parameters `x` on one worker's data."""
+
+        def advance(statistics: model_state.Statistics, key: Array) -> Any:
+            places = jax.random.randint(key, (self.batch_size or _STATISTICS_ROWS,), 0, self.size_of(own))
+            return model_state.call_loss(self.loss, self.rebuild, x, self.rows_of(own, places), None, statistics)[1]
+
+        return model_state.estimate_statistics(advance, model_state.statistics_of(self.rebuild(x)), jax.random.key(0))
+
+    @eqx.filter_jit
+    def statistics(self, x: PyTree) -> model_state.Statistics:
+        def stage(data: PyTree, x: PyTree) -> tuple[None, PyTree]:
+            return None, self.workers.gather(jax.lax.map(lambda own: self.local_statistics(x, own), data))
+
+        return model_state.mean_statistics(self.workers.spread(stage)(self.data, x)[1], self.weights)
 
     def value(self, x: PyTree) -> Float[Array, ""]:
         def stage(own: PyTree, x: PyTree) -> tuple[None, Array]:

@@ -18,6 +18,8 @@ from ..core import trees
 from ..core.calls import Calls
 from ..core.errors import InputError, check_choice, check_count, check_positive
 from ..core.inputs import as_arrays, as_floats
+from ..core.model_state import Statistics, has_statistics, mean_statistics
+from ..core.models.tensors import without_tensors
 from ..core.problem import Problem
 from ..core.tracing.layer_inputs import Layer, layer_inputs, layers_of
 from ..distributed.sharded import Batch, Sharded
@@ -27,6 +29,7 @@ from .variables import Changed, Variables
 
 __all__ = [
     "Clients",
+    "SealedClients",
     "as_clients",
     "columns",
     "dirichlet_split",
@@ -40,6 +43,8 @@ __all__ = [
 ]
 
 _ROWS = 4096  # whose losses are computed at once
+_NETWORK_ROWS = 256  # the same for a network in training mode, whose activations may be large
+_AVERAGED = 32  # clients, at most, whose running statistics are averaged
 
 
 class Clients(Sharded):
@@ -112,14 +117,15 @@ class Clients(Sharded):
 
     def ask(self, x: PyTree, own: PyTree, key: Array | None) -> tuple[Float[Array, ""], PyTree]:
         if key is None or self.batch_size is None:
-            return self.local_gradient(x, self.all_of(own))
+            return self.local_gradient(x, self.all_of(own)._replace(key=self.dropout_key(key)))
         places = jax.random.randint(key, (self.batch_size,), 0, self.size_of(own))
-        return self.local_gradient(x, Batch(self.rows_of(own, places), jnp.full(len(places), 1 / len(places))))
+        weights = jnp.full(len(places), 1 / len(places))
+        return self.local_gradient(x, Batch(self.rows_of(own, places), weights, self.dropout_key(key)))
 
     def values(self, x: PyTree) -> Float[Array, " clients"]:
         """The mean loss of each client."""
         total, count = length(self.rows), self.workers.count
-        turns = -(-total // _ROWS)
+        turns = -(-total // (_NETWORK_ROWS if self.draws or has_statistics(self.rebuild) else _ROWS))
         places = jnp.arange(total + -total % turns).reshape(turns, -1)
         owners = jnp.zeros(places.size, jnp.int32).at[self.data[0]].set(1).cumsum().reshape(turns, -1) - 1
 
@@ -130,14 +136,22 @@ class Clients(Sharded):
 
         return jax.lax.scan(add, jnp.zeros(count, trees.real_dtype(x)), (places, owners))[0]
 
-    def personal_values(self, models: PyTree) -> Float[Array, " clients"]:
-        """The same where each client has its own model; these are stacked."""
+    def personal_values(self, models: PyTree, statistics: Statistics | None = None) -> Float[Array, " clients"]:
+        """The same where each client has its own model, and perhaps running statistics; these are stacked."""
+        return jax.lax.map(lambda item: self.local_value(*item), (models, self.data, statistics))
 
-        def value(item: Any) -> Array:
-            batch = self.all_of(item[1])
-            return jnp.sum(batch.weights * self.losses(item[0], batch.rows))
+    def local_value(self, x: PyTree, own: PyTree, statistics: Statistics | None = None) -> Float[Array, ""]:
+        """The mean loss of one client; with running statistics, in testing mode."""
+        batch = self.all_of(own)
+        return jnp.sum(batch.weights * self.in_mode(statistics=statistics).losses(x, batch.rows))
 
-        return jax.lax.map(value, (models, self.data))
+    @eqx.filter_jit
+    def statistics(self, x: PyTree) -> Statistics:
+        data, weights = self.data, self.weights
+        if self.workers.count > _AVERAGED:
+            some = jax.random.choice(jax.random.key(0), self.workers.count, (_AVERAGED,), p=weights)
+            data, weights = take(data, some), jnp.ones(_AVERAGED)
+        return mean_statistics(jax.lax.map(lambda own: self.local_statistics(x, own), data), weights)
 
     def value(self, x: PyTree) -> Float[Array, ""]:
         values = self.values(x)
@@ -155,7 +169,18 @@ class Clients(Sharded):
         """Value and gradient on a batch from every client."""
         (firsts, sizes), size = self.data, self.batch_size or self.size
         places = firsts[:, None] + jax.random.randint(key, (len(sizes), size), 0, sizes[:, None])
-        return self.local_gradient(x, Batch(self.rows_of((0,), places.ravel()), jnp.repeat(self.weights / size, size)))
+        rows, weights = self.rows_of((0,), places.ravel()), jnp.repeat(self.weights / size, size)
+        return self.local_gradient(x, Batch(rows, weights, self.dropout_key(key)))
+
+
+class SealedClients(Clients):
+    """For a private method: the loop's records and tests see the norm of the model, and no loss."""
+
+    measures: ClassVar[tuple[str, ...]] = ("model_norm",)
+    measuring: ClassVar[Calls] = Calls()
+
+    def measure(self, x: PyTree) -> dict[str, Float[Array, ""]]:
+        return {"model_norm": trees.norm(x)}
 
 
 def layers(problem: Sharded, x: PyTree) -> list[Layer]:
@@ -233,7 +258,7 @@ def columns(own: Any) -> list[str]:
 def _examples(argument: str, own: Any) -> PyTree:
     for masked in (a for a in jax.tree.leaves(own) if np.ma.isMaskedArray(a) and np.ma.is_masked(a)):
         raise InputError(argument, f"{trees.describe(masked)} with masked entries", "none: fill them or drop the rows")
-    own = jax.tree.map(np.asarray, as_arrays(own))
+    own = jax.tree.map(np.asarray, as_arrays(without_tensors(own)))
     leaves = jax.tree.leaves(own)
     lengths = {a.shape[:1] for a in leaves}
     if len(lengths) != 1 or lengths & {(), (0,)} or any(a.dtype.kind in "OSUMm" for a in leaves):

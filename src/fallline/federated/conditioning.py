@@ -21,9 +21,10 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
-from ..core import trees
+from ..core import model_state, trees
 from ..core.calls import Calls
 from ..core.errors import InputError
+from ..core.models.torch_loss import TorchLoss
 from ..core.tracing.layer_inputs import layer_inputs
 from ..distributed.federation import Method
 from ..distributed.sharded import Batch
@@ -54,7 +55,7 @@ class Sample(NamedTuple):
     @property
     def pooled(self) -> Batch:
         """All its rows as one batch."""
-        rows, weights = self.batches
+        rows, weights, _ = self.batches
         return Batch(take(rows, weights > 0), (weights * self.shares[:, None].astype(weights.dtype))[weights > 0])
 
 
@@ -90,6 +91,7 @@ def conditioned(
     found = Conditioned(problem, x, method, Variables(), Calls(), ())
     if not isinstance(method, Method):
         return found
+    keep_variables |= model_state.has_statistics(problem.rebuild) or isinstance(problem.loss, TorchLoss)
     if (inherited := method.inherited()) is not None:
         found = _standardized(found, inherited, sample, may_restart=False)
     elif method.measured == "variables" and not keep_variables:
@@ -98,7 +100,11 @@ def conditioned(
         if not method.needs_layers and is_small(problem, x, sample):
             with contextlib.suppress(*NO_DERIVATIVE):
                 found = _whitened(found, sample)
-    if method.differentiates and (step_size := method.default_step_size) is not None:
+    if (
+        method.differentiates
+        and not isinstance(problem.loss, TorchLoss)
+        and (step_size := method.default_step_size) is not None
+    ):
         with contextlib.suppress(*NO_DERIVATIVE):
             largest = float(_largest_curvature(found.problem, found.start, sample.batches))
             found = found._replace(calls=found.calls + Calls(hvp=_POWERS))
@@ -112,6 +118,7 @@ def is_small(problem: Clients, x: PyTree, sample: Sample) -> bool:
     """Whether the model is no network, and has so few parameters that the sample determines a matrix of them."""
     is_plain = all(a.dtype in (np.float32, np.float64) for a in jax.tree.leaves(x))
     most = min(MOST_DENSE, int(np.count_nonzero(sample.batches.weights)) // 2)
+    is_plain &= not model_state.has_statistics(problem.rebuild) and not isinstance(problem.loss, TorchLoss)
     return is_plain and trees.flat_size(x) <= most and len(_layers(problem, x)) <= 1
 
 

@@ -2,8 +2,8 @@
 
     encode:   γ_k = v_k·Δ / (K σ²)          decode:   Δ̃ = Σ_k γ_k v_k
 
-The d entries of each v_k are standard normal numbers within ±1/√d, of variance σ² and kurtosis κ ≈ 1.8. Both ends draw
-one direction after another from the key, and never store them. The codec is linear and has no bias, and
+The d entries of each v_k are uniform in (−1, 1), of variance σ² = 1/3 and kurtosis κ = 1.8. Both ends compute one
+direction after another by an integer hash, and never store them. The codec is linear and has no bias, and
 
     E‖Δ̃ − Δ‖² = (d + κ − 2)/K · ‖Δ‖².
 
@@ -20,18 +20,22 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, Int
-from scipy.special import gammainc
 
-__all__ = ["budgets", "decode", "encode", "relative_error"]
+__all__ = ["budgets", "decode", "direction", "encode", "relative_error"]
+
+_VARIANCE, _KURTOSIS = 1 / 3, 1.8
 
 
+@jax.jit(static_argnames="count")
 def encode(blocks: Sequence[Float[Array, " d"]], count: int, budget: Int[Any, " blocks"], key: Array) -> Array:
     """The `count` coefficients of vectors; `budget` has the K_l, which sum to `count`."""
     coefficients, ends = jnp.zeros(count, blocks[0].dtype), jnp.cumsum(budget)
     for l, block in enumerate(blocks):
 
         def project(k: Array, found: Array, l: int = l, block: Array = block) -> Array:
-            return found.at[k].set(jnp.sum(_direction(key, k, block) * block) / _moments(block.size)[0] / budget[l])
+            return found.at[k].set(
+                jnp.vdot(direction(key, k, block), block, precision="highest") / _VARIANCE / budget[l]
+            )
 
         coefficients = jax.lax.fori_loop(ends[l] - budget[l], ends[l], project, coefficients)
     return coefficients
@@ -42,7 +46,7 @@ def decode(coefficients: Array, sizes: Sequence[int], budget: Int[Any, " blocks"
     ends = jnp.cumsum(budget)
 
     def add(k: Array, total: Array) -> Array:
-        return total + coefficients[k] * _direction(key, k, total)
+        return total + coefficients[k] * direction(key, k, total)
 
     zeros = [jnp.zeros(size, coefficients.dtype) for size in sizes]
     return [jax.lax.fori_loop(ends[l] - budget[l], ends[l], add, zero) for l, zero in enumerate(zeros)]
@@ -56,16 +60,18 @@ def budgets(norms: Float[Array, " blocks"], count: int) -> Int[Array, " blocks"]
 
 def relative_error(size: int, count: int) -> float:
     """E‖Δ̃ − Δ‖²/‖Δ‖² for one block."""
-    second, fourth = _moments(size)
-    return (size + fourth / second**2 - 2) / count
+    return (size + _KURTOSIS - 2) / count
 
 
-def _direction(key: Array, k: Array, like: Array) -> Array:
-    bound = like.size**-0.5
-    return jax.random.truncated_normal(jax.random.fold_in(key, k), -bound, bound, like.shape, like.dtype)
+def direction(key: Array, k: Any, like: Array) -> Array:
+    """v_k, in the shape and dtype of the vector `like`.
 
-
-def _moments(size: int) -> tuple[float, float]:
-    """E v² and E v⁴ of an entry, in a form that does not cancel for large sizes."""
-    inside, second, fourth = gammainc([0.5, 1.5, 2.5], 0.5 / size)
-    return float(second / inside), float(3 * fourth / inside)
+    The entry j is the finalizer of MurmurHash3 at a j + b, for a random odd a and a random b. It is the same on every
+    device, and many times faster than `jax.random`.
+    """
+    a, b = jax.random.bits(jax.random.fold_in(key, k), (2,), jnp.uint32)
+    h = jnp.arange(like.size, dtype=jnp.uint32) * (a | 1) + b
+    h = (h ^ (h >> 16)) * jnp.uint32(0x85EBCA6B)
+    h = (h ^ (h >> 13)) * jnp.uint32(0xC2B2AE35)
+    signed = jax.lax.bitcast_convert_type(h, jnp.int32) >> 9  # its last step would change only the lower bits
+    return (signed.astype(like.dtype) + 0.5) / 2**22

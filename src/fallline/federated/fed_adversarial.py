@@ -67,6 +67,8 @@ class FedAdversarial(FedAvg):
 
     minimizes: ClassVar[bool] = False
 
+    needs_input_gradients: ClassVar[bool] = True
+
     adversary: Any
     evaluations: Any
 
@@ -75,7 +77,7 @@ class FedAdversarial(FedAvg):
         worst = self.adversary(lambda z: visit.client.problem.local_losses(y, with_inputs(z)), inputs, key)
         if getattr(worst, "shape", None) != inputs.shape:
             raise InputError("adversary", f"one that returns {trees.describe(worst)}", trees.describe(inputs))
-        return visit.client.gradient(y, Batch(with_inputs(worst), batch.weights))
+        return visit.client.gradient(y, batch._replace(rows=with_inputs(worst)))
 
     def calls(self, x: PyTree) -> Calls:
         return Calls(local_gradient=1 + self.evaluations)

@@ -132,6 +132,7 @@ class FedCurricula(Federation):
     differentiates = property(lambda self: self.base.differentiates)  # type: ignore[assignment]
     minimizes = property(lambda self: self.base.minimizes)  # type: ignore[assignment]
     needs_layers = property(lambda self: self.base.needs_layers)  # type: ignore[assignment]
+    needs_input_gradients = property(lambda self: self.base.needs_input_gradients)  # type: ignore[assignment]
     least_layers = property(lambda self: self.base.least_layers)  # type: ignore[assignment]
 
     @property
@@ -149,6 +150,12 @@ class FedCurricula(Federation):
 
     def client_memory(self, client: Client, x: PyTree, key: Array) -> PyTree:
         return self.base.client_memory(client, x, key), x if "local" in self.judges else None
+
+    def update_log(self, server: PyTree) -> Any:
+        return self.base.update_log(server)
+
+    def replay(self, x: PyTree, carried: PyTree, update: PyTree) -> tuple[PyTree, PyTree]:
+        return self.base.replay(x, carried, update)
 
     def finish(self, network: Network, x: PyTree, server: PyTree, key: Array) -> tuple[PyTree, PyTree]:
         return self.base.finish(network, x, server, key)

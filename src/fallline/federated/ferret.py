@@ -1,7 +1,8 @@
 """Ferret: clients train all parameters of a large model, and send a few numbers.
 
     client i:   local steps from x to y;   sends γ_i = Vᵀ(y − x)/(K σ²)
-    server:     m ← β m + V Σ_i w_i γ_i,   x ← x + η_s m
+    server:     sends γ = Σ_i w_i γ_i, the seed of V, and η_s
+    all:        m ← β m + V γ,   x ← x + η_s m
 
 The K columns of V are random directions that everybody draws from the round's seed, one at a time
 (`fallline.federated.directions`). Block-wise, each array of the model has its own K_l of them, so that drawing takes
@@ -18,12 +19,13 @@ Language Models*, ICML 2025 (arXiv 2409.06277), Algorithm 1.
 Guarantee: the server's estimate of the mean change Δ has no bias, and its mean squared error is (d + κ − 2)/K · ‖Δ‖²
 for d parameters, with κ ≈ 1.8. The rate is that of FedAvg up to the factor d/K (the theorem as recalled).
 
-Departures: the server sends its model, where the paper's clients rebuild it from the coefficients of all rounds; so
-only the way up is short. The K_l sum to K and follow the norms of the last round's changes, so that all clients have
-the same and their coefficients can be averaged. The authors' code keeps one V for all rounds, and estimates Δ/3. The
-default η_s is ours.
+Departures: the entries of V are uniform, which the paper's normal numbers within ±1/√d are up to O(1/d). The K_l sum to
+K and follow the norms of the last round's changes, so that all clients have the same and their coefficients can be
+averaged. The authors' code keeps one V for all rounds, and estimates Δ/3. The default η_s is ours: it minimizes
+−η a + η² (a + c)/2, where a is the slope of the loss along Δ and c its curvature along the error of the estimate. Each
+client measures both on one batch. For local steps that solve a quadratic problem this gives K/(K + d).
 
-Use it where uploading is what costs, and a noisy step does no harm. With error feedback
+Use it where communication is what costs, and a noisy step does no harm. With error feedback
 (`fallline.distributed.double_squeeze`) compression costs less accuracy, but every client has to keep a memory.
 """
 
@@ -36,25 +38,41 @@ import equinox as eqx
 import jax
 import jax.numpy as jnp
 import optax
-from jaxtyping import Array, Float, PyTree
+from jaxtyping import Array, Float, Int, PyTree
 
 from ..core import trees
+from ..core.calls import Calls
 from ..core.errors import InputError, check_count, check_flag, check_fraction
 from ..core.problem import Problem
-from ..distributed.federation import Network
-from ..distributed.sharded import Sharded
-from .directions import budgets, decode, encode
+from ..distributed.client import at_round
+from ..distributed.federation import Network, Reply, UpdateLog
+from ..distributed.sharded import Batch, Sharded
+from .directions import budgets, decode, direction, encode
 from .local import ClientOptions, FedAvg, Visit, settings
 
 __all__ = ["ferret"]
 
+_MEMORY = 0.7  # of the running means of a and c
+
+
+class Update(NamedTuple):
+    """All that a client needs to repeat a step of the server."""
+
+    seed: Array
+    budget: Int[Array, " blocks"]
+    coefficients: Float[Array, " K"]
+    step_size: Float[Array, ""]
+
 
 class Server(NamedTuple):
-    """The seed of the first round, the clients' mean norm of each block's last change, and m."""
+    """The seed of the first round, the clients' mean norm of each block's last change, m, (a, c), and the last step."""
 
     seed: Array
     norms: Float[Array, " blocks"]
     velocity: Float[Array, " d"]
+    shape: Float[Array, " 2"]
+    version: Int[Array, ""]
+    update: Update
 
 
 class Ferret(FedAvg):
@@ -65,23 +83,66 @@ class Ferret(FedAvg):
     blockwise: bool = eqx.field(static=True)
     redrawn: bool = eqx.field(static=True)
 
+    # ---- the server
+
     def server_memory(self, problem: Sharded, x: PyTree, key: Array) -> Server:
-        sizes = jnp.array([block.size for block in self.blocks(x)], trees.real_dtype(x))
-        return Server(jax.random.key_data(key), jnp.sqrt(sizes), jnp.zeros_like(trees.flatten(x)))
+        dtype, seed = trees.real_dtype(x), jax.random.key_data(key)
+        norms = jnp.sqrt(jnp.array(self.sizes(x), dtype))
+        nothing = Update(seed, budgets(norms, self.directions), jnp.zeros(self.directions, dtype), jnp.zeros((), dtype))
+        return Server(seed, norms, jnp.zeros(trees.flat_size(x), dtype), jnp.zeros(2, dtype), jnp.int32(0), nothing)
 
     def exchange(self, network: Network, work: Any, chosen: Array, x: PyTree, server: PyTree, key: Array) -> Any:
         seed, budget = jax.random.key_data(key) if self.redrawn else server.seed, budgets(server.norms, self.directions)
-        coefficients, norms = network.ask(work, (x, (seed, budget)), chosen, self.project).mean
-        change = decode(coefficients, [block.size for block in self.blocks(x)], budget, jax.random.wrap_key_data(seed))
-        velocity = self.momentum * server.velocity + jnp.concatenate(change)
-        server = Server(server.seed, norms if self.blockwise else server.norms, velocity)
-        return self.moved(network, x, trees.unflatten(velocity, x)), server
+        heard = network.ask(work, (x, (seed, budget)), chosen, self.project, is_replayed=True)
+        (coefficients, norms), measured = heard.mean
+        if measured is None:
+            shape, size = server.shape, at_round(self.server_step_size, network.round)
+        else:
+            slope, curvature = shape = _MEMORY * server.shape + (1 - _MEMORY) * measured
+            best = jnp.where(slope > 0, slope / (slope + jnp.maximum(curvature, 0)), 0)
+            size = (1 - self.momentum) * jnp.minimum(best, self.longest_step(x))
+        update = Update(seed, budget, coefficients, jnp.asarray(size, coefficients.dtype))
+        x, velocity = self.replay(x, server.velocity, update)
+        norms = norms if self.blockwise else server.norms
+        return x, Server(server.seed, norms, velocity, shape, server.version + 1, update)
 
-    def moved(self, network: Network, x: PyTree, change: PyTree) -> PyTree:
+    def longest_step(self, x: PyTree) -> float:
+        """The η_s for which a step with its noise is twice as long as FedAvg's."""
+        return min(1.0, 2 * math.sqrt(self.directions / (self.directions + trees.flat_size(x))))
+
+    def update_log(self, server: PyTree) -> UpdateLog:
+        return UpdateLog(server.version, server.update, server.velocity)
+
+    @eqx.filter_jit
+    def replay(self, x: PyTree, carried: PyTree, update: PyTree) -> tuple[PyTree, PyTree]:
+        change = decode(update.coefficients, self.sizes(x), update.budget, jax.random.wrap_key_data(update.seed))
+        velocity = (self.momentum * carried + jnp.concatenate(change)).astype(carried.dtype)
+        return trees.cast_like(optax.tree.add_scale(x, update.step_size, trees.unflatten(velocity, x)), x), velocity
+
+    # ---- a client
+
+    def train(self, visit: Visit, key: Array, order: Any = None, first: Any = None) -> tuple[Reply, PyTree]:
+        reply, y = super().train(visit, key, order, first)
         if self.server_step_size is not None:
-            return super().moved(network, x, change)
-        length = 2 * math.sqrt(self.directions / (self.directions + trees.flat_size(x)))
-        return optax.tree.add_scale(x, min(length, 1.0) * (1 - self.momentum), change)
+            return reply._replace(message=(reply.message, None)), y
+        client, (drawing, probing) = visit.client, jax.random.split(key)
+        # The batch of the first local step: its noise is in the slope as it is in the change.
+        batch = client.batches(self.most_steps(client.problem), drawing, order, first)(jnp.int32(0))
+        measured = self.probe(visit, reply.message[0], batch, probing)
+        return reply._replace(message=(reply.message, measured), calls=reply.calls + Calls(local_gradient=3)), y
+
+    def probe(self, visit: Visit, blocks: list[Array], batch: Batch, key: Array) -> Float[Array, " 2"]:
+        """a, and c from a central difference along noise that is as large as that of the longest step."""
+        x, length = visit.x, self.longest_step(visit.x)
+        scales = [length * trees.norm(block) * jnp.sqrt(3 / k) for block, k in zip(blocks, visit.told[1], strict=True)]
+        noise = jnp.concatenate([scale * direction(key, l, blocks[l]) for l, scale in enumerate(scales)])
+
+        def at(sign: Array) -> tuple[Array, Array]:
+            value, gradient = visit.client.gradient(trees.unflatten(trees.flatten(x) + sign * noise, x), batch)
+            return value, jnp.vdot(trees.flatten(gradient), jnp.concatenate(blocks), precision="highest")
+
+        values, slopes = jax.lax.map(at, jnp.array([0, -1, 1], noise.dtype))
+        return jnp.stack([-slopes[0], (values[1] + values[2] - 2 * values[0]) / length**2])
 
     def report(self, visit: Visit, y: PyTree) -> tuple[PyTree, PyTree]:
         blocks = self.blocks(optax.tree.sub(y, visit.x))
@@ -89,13 +150,17 @@ class Ferret(FedAvg):
 
     def project(self, said: PyTree, message: PyTree) -> PyTree:
         """What a client sends in the place of its change."""
-        (blocks, norms), (_, (seed, budget)) = said, message
-        return encode(blocks, self.directions, budget, jax.random.wrap_key_data(seed)), norms
+        ((blocks, norms), measured), (_, (seed, budget)) = said, message
+        return (encode(blocks, self.directions, budget, jax.random.wrap_key_data(seed)), norms), measured
 
     def blocks(self, x: PyTree) -> list[Array]:
         """A model as vectors."""
         parts = jax.tree.leaves(x) if self.blockwise else [x]
         return [trees.flatten(part).astype(trees.real_dtype(x)) for part in parts]
+
+    def sizes(self, x: PyTree) -> list[int]:
+        """Their lengths."""
+        return [trees.flat_size(part) for part in (jax.tree.leaves(x) if self.blockwise else [x])]
 
     def check(self, problem: Problem, x: PyTree) -> None:
         super().check(problem, x)
@@ -116,10 +181,9 @@ def ferret(
     """Ferret (Shu et al. 2025), a method for `train`. A simulation draws the directions once for all clients.
 
     **Arguments:**
-    - `directions`: K, the numbers that a client sends in a round; block-wise it sends one more for each array.
-    - `server_step_size`: η_s, a number or a schedule. By default (1 − β) min(1, 2 √(K/(K + d))), so that a step with
-      its noise is at most twice as long as FedAvg's. That suits networks. Where the local steps go most of the way to
-      the minimum, as in a well-conditioned linear model, it diverges: take K/(K + d) there.
+    - `directions`: K, the numbers that a client sends and receives in a round, besides a few for each block.
+    - `server_step_size`: η_s, a number or a schedule. By default it is measured in every round, for three more
+      gradients on each client, and is at most (1 − β) min(1, 2 √(K/(K + d))).
     - `momentum`: β, at least 0 and below 1.
     - `blockwise`: whether each array of the model has directions of its own.
     - `redrawn`: False keeps the first round's directions, so that the model stays in their span.

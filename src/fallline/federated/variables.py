@@ -73,5 +73,10 @@ class Changed(eqx.Module):
     rebuild: Callable[[PyTree], PyTree]
     variables: Variables
 
+    @property
+    def draws(self) -> bool:
+        """Whether the model has dropout in training mode."""
+        return getattr(self.rebuild, "draws", False)
+
     def __call__(self, z: PyTree) -> PyTree:
         return self.rebuild(self.variables(z))

@@ -1,0 +1,158 @@
+"""What the server and the nodes of a real federation have in common; see `parties`."""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import re
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import equinox as eqx
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jaxtyping import Array, PyTree
+
+from ..core import trees
+from ..core.errors import InputError, check_choice, check_count, check_flag, check_fraction
+from ..core.secret_keys import secret_key
+from ..core.setup import check_key
+from ..core.solver import with_array_numbers
+from ..distributed.federation import Federation, FederationState, Network, Request
+from ..distributed.workers import Workers
+from .clients import Clients, shares
+from .networks import UserModel
+from .train import default_weights
+
+__all__ = ["Agreement", "Letter", "Party", "form_of", "zeros_in"]
+
+
+class Letter(NamedTuple):
+    """What JSON can hold, and arrays as their bytes. A letter with the word `"error"` is a refusal."""
+
+    words: dict[str, Any]
+    arrays: Sequence[np.ndarray] = ()
+
+    @staticmethod
+    def of(tree: PyTree, **words: Any) -> Letter:
+        """The letter with the leaves of a pytree."""
+        return Letter(words, [np.frombuffer(np.asarray(a).tobytes(), np.uint8) for a in jax.tree.leaves(tree)])
+
+    def read(self, like: PyTree) -> PyTree:
+        """The pytree again. **Raises:** `ValueError` if the arrays do not have the sizes of those of `like`."""
+        shapes, structure = jax.tree.flatten(like)
+        leaves = [
+            np.frombuffer(a.tobytes(), s.dtype).reshape(s.shape) for a, s in zip(self.arrays, shapes, strict=True)
+        ]
+        return jax.tree.unflatten(structure, leaves)
+
+
+class Agreement:
+    """What server and nodes must have in common: the arguments of `train`, without data.
+
+    With the key None, everybody draws random numbers that nobody else knows.
+    """
+
+    def __init__(
+        self,
+        method: Any,
+        loss: Any,
+        x0: PyTree,
+        rounds: int,
+        batch_size: Any,
+        held_out: float,
+        weights: Any,
+        key: Any,
+        *,
+        evaluate: bool | None = None,
+        statistics: str = "averaged",
+    ):
+        if not isinstance(method, Federation):
+            got = getattr(method, "name", trees.describe(method))
+            raise InputError("method", got, "one with a server, such as fed_avg() or diff2()")
+        if not callable(loss):
+            raise InputError("loss", trees.describe(loss), "a callable loss(x, batch) -> per-example losses")
+        check_count("rounds", rounds, 1)
+        check_count("batch_size", 1 if batch_size is None else batch_size, 1)
+        check_fraction("held_out", held_out)
+        check_flag("evaluate", evaluate := not method.is_private if evaluate is None else evaluate)
+        check_choice("statistics", statistics, ("averaged", "local"))
+        self.method, self.rounds, self.batch_size = method.deployed(), int(rounds), batch_size
+        self.user, self.is_evaluated, self.statistics = UserModel(loss, x0, method), evaluate, statistics
+        self.loss, self.x, self.rebuild = self.user.loss, self.user.x, self.user.rebuild
+        self.held_out, self.weights = held_out, default_weights(method, weights)
+        self.key = None if key is None else check_key(key, "a federation")
+
+    @property
+    def terms(self) -> dict[str, str]:
+        """Texts that are equal for equal agreements."""
+        method = jax.tree.map(lambda a: a.item() if eqx.is_array(a) and not a.ndim else a, self.method)
+        options = self.batch_size, self.held_out, self.key is None, self.is_evaluated, self.statistics
+        whole = eqx.tree_pformat((method, *options))
+        digest = hashlib.sha256(re.sub(r"0x[0-9a-f]+", "", whole).encode()).hexdigest()[:8]
+        shapes = ", ".join(map(trees.describe, jax.tree.leaves(self.x)))
+        return {"method": self.method.name, "settings": digest, "model": shapes, "rounds": str(self.rounds)}
+
+    def key_of(self, step: int) -> Array:
+        """The key that `minimize` gives a step, or a secret one."""
+        return secret_key() if self.key is None else jax.random.fold_in(self.key, step)
+
+
+class _OneOfMany(Clients):
+    """The problem as one party sees it: the sizes of all clients, and its own rows in the place of everybody's."""
+
+    def __init__(self, agreed: Agreement, rows: PyTree, sizes: Sequence[int]):
+        super().__init__(agreed.loss, [rows], agreed.batch_size)
+        self.workers, self.longest, self.rebuild = Workers(len(sizes)), max(sizes), agreed.rebuild
+        self.data = np.zeros(len(sizes), np.int32), np.array(sizes, np.int32)
+        self.shares = shares(agreed.weights, self.data[1])
+
+
+class Party:
+    """What server and nodes each derive from the agreement."""
+
+    def __init__(self, agreed: Agreement, rows: PyTree, sizes: Sequence[int]):
+        self.problem, self.key = _OneOfMany(agreed, rows, sizes), agreed.key_of(0)
+        method = agreed.method.prepared(self.problem, agreed.x, agreed.rounds)[2]
+        self.method: Federation = with_array_numbers(method, trees.real_dtype(agreed.x))
+        self.method.check(self.problem, agreed.x)
+        self.shapes: FederationState = eqx.filter_eval_shape(self.method.init, self.problem, agreed.x, key=self.key)
+        self.log: Any = self.method.update_log(self.shapes.server)
+        self.requests = functools.cache(self._requests)
+
+    def _requests(self, part: str) -> list[tuple[Request, PyTree]]:
+        """The requests of a round or of the finish with the shapes of their messages, and those of their replies."""
+        found: list[tuple[Request, PyTree]] = []
+
+        class Listener(Network):
+            def collect(self, request: Request, chosen: Array) -> Any:
+                total, values, calls, _ = heard = super().collect(request, chosen[:1])
+                message, reply = jax.eval_shape(lambda: (request.message, (total, values[0], calls)))
+                found.append((request._replace(message=message, key=None), reply))
+                return heard
+
+        def play(problem: Any, state: FederationState) -> FederationState:
+            return self.method.play(part, problem, state, self.key, Listener)
+
+        eqx.filter_eval_shape(play, self.problem, self.shapes)
+        return found
+
+
+def form_of(data: PyTree) -> Any:
+    """Containers, dtypes and the shape of a row, for JSON."""
+    if isinstance(data, np.ndarray):
+        return {"array": [data.shape[1:], data.dtype.name]}
+    if type(data) not in (dict, list, tuple):
+        raise InputError("load", f"data in a {type(data).__name__}", "arrays in tuples, lists or dictionaries")
+    parts = data.items() if isinstance(data, dict) else enumerate(data)
+    return {type(data).__name__: [(name, form_of(part)) for name, part in parts]}
+
+
+def zeros_in(form: Any) -> PyTree:
+    """One row of zeros in this form."""
+    ((kind, parts),) = form.items()
+    if kind == "array":
+        return np.zeros((1, *parts[0]), jnp.dtype(parts[1]))
+    found = {name: zeros_in(part) for name, part in parts}
+    return {"dict": found, "list": list(found.values()), "tuple": tuple(found.values())}[kind]

@@ -1,0 +1,155 @@
+"""`Trained`: the result of a federated training."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+from jaxtyping import Float, PyTree
+
+from ..core import inputs
+from ..core.calls import Calls
+from ..core.errors import InputError, check_count
+from ..core.result import Quality, Result
+from ..core.status import Ending, Status
+from ..distributed.federation import Method
+from .clients import take
+from .variables import Variables
+
+__all__ = ["FAILED", "Trained", "mean_of", "named", "privacy_caveats"]
+
+FAILED = (Ending.DIVERGED, Ending.POOR_FIT)
+
+
+@dataclasses.dataclass(frozen=True, repr=False)
+class Trained(Result):
+    """The result of `train`.
+
+    **Fields:**
+    - `x`: the model, in the form of `x0`. If `is_personal`, each client has its own, and the arrays have a leading axis
+      of clients; `model(i)` gives one. `common`: the model for somebody who did not take part.
+    - `losses`: the mean loss of each client on its held-out rows, shape `(clients,)`; NaN for a client without any.
+      `losses_before`: the same for `x0`. If nothing was held out (`is_tested` is False), both are on the training rows.
+      Unless `is_evaluated`, as by default for a private method, all are NaN, and `success` rests on the status alone.
+    - `left_out`: for each client that ever sent NaN or nothing, how often.
+    - `status`, `history`, `calls`, `state`: as in a `Solution`. A step is a round, and the history has training losses.
+    - `remarks`: what else the method has to say.
+    - `success`: whether the final model can be used, at the step limit too. `shortfalls` says why not, and `warnings`
+      has these sentences and other doubts. `quality` has `mean_loss` beside `baseline`, which is that of the same model
+      on the mean of the inputs, a constant prediction; or that of `x0`, for data without inputs and targets.
+    - `variables`: the change of variables that was measured. `state.x` and `state.models` are the model's; what the
+      method remembers beside them is in the variables z of its steps, and `variables(z)` is the model's arrays.
+    """
+
+    x: PyTree
+    common: PyTree
+    is_personal: bool
+    losses: Float[np.ndarray, " clients"]
+    losses_before: Float[np.ndarray, " clients"]
+    is_tested: bool
+    left_out: dict[int, int]
+    status: Status
+    history: dict[str, Any]
+    calls: Calls
+    state: Any
+    remarks: tuple[str, ...]
+    shortfalls: tuple[str, ...] = ()
+    doubts: tuple[str, ...] = ()
+    baseline: float | None = None
+    variables: Variables = dataclasses.field(default_factory=Variables)
+    is_evaluated: bool = True
+    own_model: Callable[[int], PyTree] | None = None
+
+    @property
+    def success(self) -> bool:
+        return self.status.ending not in FAILED and not self.shortfalls
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """The `shortfalls`, and other reasons to doubt the model."""
+        left_out = (f"left out for sending NaN or nothing: {named(self.left_out)}",) if self.left_out else ()
+        return (*self.shortfalls, *self.doubts, *left_out)
+
+    @property
+    def quality(self) -> Quality | None:
+        """`mean_loss` beside that of a trivial answer."""
+        if not self.is_evaluated:
+            return None
+        name = f"{'held-out' if self.is_tested else 'training'} loss"
+        if self.baseline is None:
+            return Quality(name, self.mean_loss, mean_of(self.losses_before), "the start")
+        return Quality(name, self.mean_loss, self.baseline, "a constant prediction")
+
+    @property
+    def mean_loss(self) -> float:
+        """The mean of `losses`; each client counts once."""
+        return mean_of(self.losses)
+
+    @property
+    def worst_loss(self) -> float:
+        """The largest of `losses`."""
+        return float(np.fmax.reduce(self.losses))
+
+    def model(self, client: int) -> PyTree:
+        """The model that a client uses.
+
+        **Raises:** `InputError` for a number that is no client's.
+        """
+        check_count("client", client, 0)
+        if client >= len(self.losses):
+            raise InputError("client", client, f"a number below {len(self.losses)}")
+        if self.own_model is not None:
+            return self.own_model(int(client))
+        if not self.is_personal:
+            return self.x
+        x, rebuild = inputs.split(self.x)
+        return rebuild(take(x, int(client)))
+
+    def _about_losses(self) -> list[str]:
+        if not self.is_evaluated:
+            return ["no losses were computed: evaluate=True asks for them"]
+        worst, before = np.argmax(np.nan_to_num(self.losses, nan=-np.inf)), mean_of(self.losses_before)
+        lines = [
+            f"{'held-out' if self.is_tested else 'training'} loss{' of their own models' if self.is_personal else ''}: "
+            f"mean {self.mean_loss:.4g} (at the start {before:.4g}), worst {self.worst_loss:.4g} (client {worst})",
+        ]
+        if not self.mean_loss < before:
+            lines.append("no better than the start: the step size may be too large, or the data may not predict")
+        if len(unjudged := np.flatnonzero(np.isnan(self.losses))):
+            some = ", ".join(f"client {i}" for i in unjudged[:8]) + ", …" * (len(unjudged) > 8)
+            lines.append(f"not in these figures, for a loss of NaN or no rows to test on: {some}")
+        return lines
+
+    def __str__(self) -> str:
+        lines = [f"{self.status.solver} on {len(self.losses)} clients: {self.status}", *self._about_losses()]
+        if self.left_out:
+            lines.append(f"left out for sending NaN or nothing: {named(self.left_out)}")
+        lines += [*self.remarks, f"calls: {self.calls}"]
+        if hasattr(self.state, "bytes_up") and hasattr(self.state, "bytes_down"):
+            up, down = float(self.state.bytes_up) / 1e6, float(self.state.bytes_down) / 1e6
+            lines.append(f"an average client sent {up:.3g} MB and received {down:.3g} MB")
+        return self.summary(*lines)
+
+    def __repr__(self) -> str:
+        return f"<Trained: {'; '.join(str(self).splitlines())}>"
+
+
+def mean_of(losses: np.ndarray) -> float:
+    """The mean of those that are not NaN."""
+    return np.nan if np.isnan(losses).all() else float(np.nanmean(losses))
+
+
+def named(left_out: dict[int, int]) -> str:
+    """The clients that were left out, in words."""
+    some = [f"client {i} ({n} time{'s' * (n != 1)})" for i, n in list(left_out.items())[:8]]
+    return ", ".join(some) + (f" and {len(left_out) - 8} more" if len(left_out) > 8 else "")
+
+
+def privacy_caveats(method: Any, *, is_seeded: bool, is_evaluated: bool) -> tuple[str, ...]:
+    """What the user has asked for that the ε of a private method does not cover."""
+    if not (isinstance(method, Method) and method.is_private):
+        return ()
+    seeded = "ε does not hold against anybody who knows the key: leave it out for a release"
+    return (seeded,) * is_seeded + ("ε does not cover the losses: they are exact",) * is_evaluated

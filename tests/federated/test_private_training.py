@@ -1,0 +1,55 @@
+"""The ε that a run prints is true by default."""
+
+import numpy as np
+import pytest
+
+from fallline import distributed as fd
+from fallline import minimize
+from fallline.federated import Clients, train
+from fallline.federated.parties import Agreement, Letter, answer
+
+CLIENTS = [np.arange(30) % 2 * 1.0, np.arange(20) % 3 * 0.5]
+
+
+def location(x, rows):
+    return (rows - x[0]) ** 2 / 2
+
+
+def private(rounds=5, **options):
+    return train(location, np.zeros(1), CLIENTS, fd.diff2(epsilon=0.5, rounds=5), rounds=rounds, **options)
+
+
+def test_without_a_key_the_noise_is_secret_and_no_loss_is_computed():
+    first, second = private(), private()
+    assert float(first.x[0]) != float(second.x[0])
+    assert np.isnan([first.losses, first.losses_before]).all() and set(first.history) == {"model_norm", "step"}
+    assert first.success and first.quality is None and first.calls.value == 0
+    assert "ε = 0.5" in str(first) and "ε does not" not in str(first)
+
+
+@pytest.mark.slow
+def test_a_seed_and_losses_are_said_not_to_be_covered():
+    fit = private(key=0, evaluate=True)
+    assert np.isfinite(fit.losses).all() and np.array_equal(fit.x, private(key=0).x)
+    assert "knows the key" in str(fit) and "ε does not cover the losses" in str(fit)
+    runs = [minimize(Clients(location, CLIENTS), np.zeros(1), fd.diff2(), steps=2) for _ in range(2)]
+    assert runs[0].x != runs[1].x and set(runs[0].history) == {"step"}
+
+
+@pytest.mark.slow
+def test_rounds_that_are_repeated_after_a_crash_add_the_same_noise(tmp_path):
+    private(2, checkpoint=tmp_path)
+    first = private(checkpoint=tmp_path)
+    max(tmp_path.glob("*.checkpoint")).unlink()
+    assert np.array_equal(private(checkpoint=tmp_path).x, first.x)
+    assert (tmp_path / "secret.key").stat().st_mode & 0o077 == 0
+
+
+def test_a_node_sends_no_loss_and_adds_all_its_noise_whatever_the_server_says():
+    rows, x, kept = np.array([118.0, 131, 142, 187, 125, 109]), np.zeros(20000, np.float32), {}
+    agreed = Agreement(fd.diff2(epsilon=0.1, clip=3, rounds=20), location, x, 20, 32, 0.2, None, None)
+    start = Letter.of(x, kind="start", sizes=[5, 5], number=1, taken=0)
+    assert answer(agreed, rows, start, kept, print).words["loss"] is None
+    ask = Letter.of((x, x, np.float32(0)), kind="ask", part="round", request=0, round=0, taken=0, saved=0)
+    sent, value = (a.view(np.float32) for a in answer(agreed, rows, ask, kept, print).arrays[:2])
+    assert sent.std() == pytest.approx(agreed.method.plan.of_restarts * 2 * 3 / 5, rel=0.03) and value == 0
