@@ -25,6 +25,7 @@ from .core.solution import Solution
 from .core.solver import Solver, State, evaluate
 from .core.status import Ending, Status
 from .core.stopping import below, call_budget, decrease, gradient_norm, residual, time_limit
+from .core.stream import Stream
 from .core.sweep import sweep
 from .diagnosis.diagnose import Diagnosis, diagnose
 from .diagnosis.monitor import Monitor
@@ -83,6 +84,7 @@ __all__ = [
     "Solver",
     "State",
     "Status",
+    "Stream",
     "Verdict",
     "below",
     "call_budget",

@@ -62,6 +62,17 @@ def test_with_the_exchange_in_a_second_thread(x64):
         co2_overlapped(clients(), 1e200 * START, solver())
 
 
+@pytest.mark.slow
+def test_the_overlapped_run_resumes(x64, tmp_path):
+    for rounds in (3, 6):
+        found = co2_overlapped(clients(), START, solver(), rounds=rounds, checkpoint=tmp_path)
+    np.testing.assert_allclose(found, by_hand(7, "norm", np.inf)[-1], atol=1e-12)
+    with pytest.raises(InputError, match="at least 6"):
+        co2_overlapped(clients(), START, solver(), rounds=5, checkpoint=tmp_path)
+    with pytest.raises(InputError, match="differs in: settings"):
+        co2_overlapped(clients(), START, solver(momentum=0.5), checkpoint=tmp_path)
+
+
 @pytest.mark.parametrize("options", [{"local_steps": 0}, {"momentum": 1}, {"clip": 0}, {"penalty": "gap"}])
 def test_bad_input(options):
     with pytest.raises(InputError, match=f"^{next(iter(options))}:"):

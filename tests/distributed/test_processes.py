@@ -55,3 +55,8 @@ def test_five_methods_simulated_and_in_two_and_four_processes_give_the_same_bits
     assert len(expected) == 5
     for processes in (2, 4):
         assert run("five_methods.py", processes) == [expected] * processes
+
+
+@pytest.mark.release
+def test_dadao_and_the_network_lasso_in_two_processes_end_where_their_simulations_do():
+    assert run("graph_methods.py", 2) == [["True [0, 0, 1, 1]"]] * 2

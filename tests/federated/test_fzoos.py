@@ -76,3 +76,20 @@ def test_no_client_is_queried_to_fill_up_a_group(x32):
     method = fzoos(local_steps=2, active=1, nearest=5, features=10)
     fit = train(loss, np.zeros(1, "f"), list(np.arange(11, dtype="f")[:, None]), method, rounds=2, held_out=0)
     assert np.bincount(asked).tolist() == [int(fit.calls.local_value) // 11] * 11
+
+
+@pytest.mark.slow
+def test_a_numpy_function_gives_the_result_of_the_same_in_jax(x64):
+    def on_host(x, rows):
+        return np.array([(float(row) - float(x[0])) ** 2 for row in rows])
+
+    clients, method = (
+        [np.array([0.3, 0.5]), np.array([0.1])],
+        fzoos(0.05, local_steps=3, active=1, nearest=5, features=10),
+    )
+    found, expected = (
+        train(f, np.zeros(1), clients, method, rounds=2, held_out=0)
+        for f in (on_host, lambda x, rows: (rows - x[0]) ** 2)
+    )
+    np.testing.assert_allclose(found.x, expected.x, atol=1e-6)
+    assert found.mean_loss < found.losses_before.mean() / 2

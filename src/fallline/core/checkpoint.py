@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import errno
 import os
+import shutil
 import tempfile
 import time
 from collections.abc import Mapping
@@ -14,9 +15,10 @@ from typing import Any
 import jax
 from jaxtyping import PyTree
 
-from .array_file import PART, CheckpointError, read_arrays, remove, write_arrays
+from . import shard_files
+from .array_file import PART, CheckpointError, named, read_arrays, remove, write_arrays
 from .errors import InputError, check_nonnegative, warn
-from .hosts import whole
+from .hosts import is_spread, whole
 from .progress import compile_clock
 from .saved_run import SavedRun, read_run, restore
 
@@ -86,6 +88,7 @@ class Checkpoint:
         write_arrays(self.path(step), tree, about)
         for old in self.files()[:-_KEPT]:
             remove(old)
+            shutil.rmtree(old.with_suffix(shard_files.SUFFIX), ignore_errors=True)
 
     def load(self) -> SavedRun | None:
         """The newest checkpoint; None where there is none yet.
@@ -116,14 +119,14 @@ def read_checkpoint(path: Checkpoint | str | Path) -> SavedRun:
     if not isinstance(place, str | os.PathLike) or not str(place):
         raise InputError("path", repr(place), "a checkpoint file or its folder")
     if not os.path.isdir(place):
-        return read_run(Path(place))
+        return read_run(Path(place), gathered=True)
     try:
         saved = Checkpoint(place).load()
     except OSError as error:
         raise CheckpointError(f"{place}: cannot be read ({error.strerror})") from None
     if saved is None:
         raise CheckpointError(f"{place}: no checkpoint in this folder")
-    return saved
+    return read_run(saved.path, gathered=True) if "shards" in saved.about else saved
 
 
 class Keeper:
@@ -141,12 +144,22 @@ class Keeper:
         """Whether it is time for the next checkpoint."""
         return _seconds() >= self._due
 
-    def save(self, step: int, tree: PyTree, *, write: bool = True) -> None:
-        """Write a checkpoint, or warn where that fails. All processes of a run must call this; one of them writes."""
+    def save(
+        self, step: int, tree: PyTree, *, write: bool = True, header: Mapping[str, Any] = {}, point: PyTree = None
+    ) -> None:
+        """Write a checkpoint, or warn where that fails. All processes of a run must call this; one of them writes.
+
+        If the `point` is sharded over processes, nothing is gathered: each of them writes its own shards.
+        """
+        about = {**self.about, **header}
+        if any(map(_is_divided, jax.tree.leaves(point))):
+            divided = {name: leaf for name, leaf in named(tree).items() if _is_divided(leaf)}
+            about["shards"] = shard_files.write_shards(self._checkpoint.path(step), divided)
+            tree = jax.tree.map(lambda leaf: None if _is_divided(leaf) else leaf, tree)
         tree = jax.tree.map(whole, tree)
         if write:
             try:
-                self._checkpoint.save(step, tree, self.about)
+                self._checkpoint.save(step, tree, about)
                 self._warned = False
             except OSError as error:
                 self._warn(self._checkpoint.path(step), error)
@@ -158,6 +171,10 @@ class Keeper:
             self._warned = True
             why = f"{path} cannot be written ({error.strerror or error})"
             warn(f"checkpoint: {why}; the run goes on without being saved")
+
+
+def _is_divided(leaf: Any) -> bool:
+    return is_spread(leaf) and not leaf.is_fully_replicated
 
 
 def _seconds() -> float:

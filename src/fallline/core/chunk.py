@@ -21,6 +21,7 @@ from jaxtyping import Array, PyTree
 from . import trees
 from .calls import Calls, laps_between, strong, with_laps
 from .compiling import QuickProgram
+from .placement import Shardings, with_shardings
 from .problem import Problem
 from .solver import Solver, begin
 from .status import OWN_TEST, Ending
@@ -86,6 +87,7 @@ class Plan(eqx.Module):
     `keep_last_finite`: keep the last finite point in the carry. It is needed where the host cannot compute that point
     again after a divergence: inside `jit` or `vmap`, and in a sweep.
     `compile_quickly`: the run is so short that compiling takes longer than computing.
+    `shardings`: those of the point's arrays, if it is sharded.
     """
 
     record: tuple[str, ...] = eqx.field(static=True)
@@ -93,6 +95,7 @@ class Plan(eqx.Module):
     keep_last_finite: bool = eqx.field(static=True)
     record_each_step: bool = eqx.field(static=True)
     compile_quickly: bool = eqx.field(static=True, default=False)
+    shardings: Shardings = eqx.field(static=True, default=())
 
     def best(self, problem: Problem) -> int | None:
         """The column of the records in which the lowest value is the best: the problem's first measure, if recorded."""
@@ -198,7 +201,7 @@ def start(
     dtype = trees.real_dtype(x)
     key = jax.random.fold_in(settings.key, 0) if plan.random else None
     # The carry is donated: without the copy the caller's own arrays would be deleted.
-    state = begin(solver, problem, trees.copy_tree(x), key)
+    state = with_shardings(begin(solver, problem, trees.copy_tree(x), key), plan.shardings)
     measures, calls = measure(problem, state, dtype)
     loop_calls = strong(calls)
     memory = tuple(rule_memory(rule, dtype) for rule in settings.rules)
@@ -227,7 +230,7 @@ def take_step(
     if new := state.calls.counts.keys() - carry.state.calls.counts.keys():
         name = next(iter(new))
         raise TypeError(f"{solver.name}.step counts the oracle {name!r}: let its init begin with Calls({name}=0)")
-    state = trees.cast_like(state, carry.state)
+    state = with_shardings(trees.cast_like(state, carry.state), plan.shardings)
     laps = carry.laps + laps_between(carry.state.calls, state.calls)
     own = with_laps(state.calls, laps, dtype)
     # Before a run ends as stalled, the host asks the method whether it only pauses. Without a host nobody can ask,
@@ -381,13 +384,19 @@ def compile_in_parallel(leaves: list[Any], x: Any, *, static: Static, plan: Plan
 def traced_programs(leaves: list[Any], x: Any, *, static: Static, plan: Plan, capacity: int) -> list[Any]:
     """What a run will compute, as jaxprs; later calls find the traces in JAX's cache."""
     begin = compiled_start.trace(leaves, x, static=static, plan=plan, capacity=capacity)
-    carry = jax.tree.map(lambda a: jax.ShapeDtypeStruct(a.shape, a.dtype), begin.out_info[0])
+    carry = jax.tree.map(_described, begin.out_info[0])
     number, seconds = np.int32(0), np.zeros((), trees.real_dtype(x))
     programs = [begin, advance_program(plan).trace(carry, leaves, number, number, seconds, static=static, plan=plan)]
     problem = static.join(leaves)[0]
     if not state_measures(problem, carry.state) or has_aux(problem):
         programs.append(compiled_finish.trace(leaves, carry.state, static=static))
     return [program.jaxpr for program in programs]
+
+
+def _described(a: Any) -> jax.ShapeDtypeStruct:
+    """Shape and dtype; with explicit mesh axes the sharding is part of the type too."""
+    is_explicit = isinstance(a.sharding, jax.sharding.NamedSharding) and a.sharding.mesh.explicit_axes
+    return jax.ShapeDtypeStruct(a.shape, a.dtype, sharding=a.sharding if is_explicit else None)
 
 
 def _begin(leaves: list[Any], x: Any, *, static: Static, plan: Plan, capacity: int) -> tuple[Carry, Array]:

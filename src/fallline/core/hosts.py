@@ -15,12 +15,17 @@ import numpy as np
 from jax.experimental import multihost_utils
 from jaxtyping import PyTree
 
-__all__ = ["Hosts", "is_spread", "whole"]
+__all__ = ["Hosts", "is_sharded", "is_spread", "whole"]
 
 
 def is_spread(leaf: Any) -> bool:
     """Whether an array is on devices of several processes."""
     return isinstance(leaf, jax.Array) and not leaf.is_fully_addressable
+
+
+def is_sharded(leaf: Any) -> bool:
+    """Whether an array is on several devices."""
+    return isinstance(leaf, jax.Array) and len(leaf.sharding.device_set) > 1
 
 
 def whole(leaf: Any) -> Any:
@@ -51,7 +56,7 @@ class Hosts:
 
 def placed(array: Any, like: Any) -> Any:
     """A host's array placed on devices as `like` is. Every process must have the whole array."""
-    if is_spread(like):
+    if is_sharded(like):
         host = np.asarray(array)
         return jax.make_array_from_callback(like.shape, like.sharding, lambda index: host[index])
     return jnp.array(array)

@@ -7,10 +7,11 @@ and handles time limit, progress, callback, checkpoint and Ctrl-C. Inside `jit` 
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import time
-from collections.abc import Callable, Sequence
-from contextlib import closing
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
@@ -41,23 +42,26 @@ from .debugging import allows_nonfinite, debug
 from .errors import InputError, check_flag
 from .history import History
 from .host_calls import host_errors
-from .hosts import Hosts, is_spread
+from .hosts import Hosts, is_sharded
 from .memory import check_allocation
-from .prepared import Prepared
+from .placement import shardings_of
+from .prepared import Prepared, prepare_problem
 from .problem import Problem
 from .progress import Bar, Progress, check_progress, compile_clock, interruptible, warn_if_uninterruptible
 from .records import in_words
 from .resume import Resumed
 from .run_identity import identify
+from .saved_run import SavedRun
 from .secret_keys import secret_key
 from .setup import Setup, prepare
 from .solution import Solution
 from .solver import Solver
 from .status import Ending, Status
 from .stopping import StoppingRule
+from .stream import Stream
 from .tracing.program import Static
 
-__all__ = ["run"]
+__all__ = ["Run", "run", "to_device"]
 
 _SNAPSHOT_SECONDS = 3.0
 
@@ -88,10 +92,34 @@ def run(
     check_flag("throw", throw)
     if key is None and isinstance(solver, Solver) and solver.is_private:
         key, record = secret_key(checkpoint), () if record is None else record
-    setup = prepare(problem, x0, solver, args, has_aux, steps, stop, key, record, every)
     given = problem.declared if isinstance(problem, Prepared) else problem
-    written = given.value if isinstance(given, Problem) else lambda x: given(x, *args)
-    running = _Run(setup, lambda x: written(setup.rebuild(x)))
+    with ExitStack() as stack:
+        if isinstance(given, Stream):
+            from .stream_run import StreamRun, opened  # it builds on this module
+
+            if not isinstance(problem, Prepared):
+                problem = prepare_problem(given, x0, args=args, has_aux=has_aux, needs=solver.needs)
+                x0 = problem.x
+            problem, solver, reader = opened(problem, solver, tracks=checkpoint is not None)
+            stack.callback(reader.close)
+            setup = prepare(problem, x0, solver, (), False, steps, stop, key, record, 1 if every is None else every)
+            running = StreamRun(setup, reader)
+        else:
+            setup = prepare(problem, x0, solver, args, has_aux, steps, stop, key, record, every)
+            written = given.value if isinstance(given, Problem) else lambda x: given(x, *args)
+            running = Run(setup, lambda x: written(setup.rebuild(x)))
+        return _solve(running, clock, callback, checkpoint, progress, throw)
+
+
+def _solve(
+    running: Run,
+    clock: float,
+    callback: Callable[[Progress], Any] | None,
+    checkpoint: Checkpoint | str | Path | None,
+    progress: bool | str,
+    throw: bool,
+) -> Solution:
+    setup = running.setup
     if setup.plan.keep_last_finite:
         if callback is not None:
             raise InputError("callback", "a function", "None inside jit or vmap, which run without the host")
@@ -113,10 +141,11 @@ def run(
     return solution.raise_for_status() if throw else solution
 
 
-class _Run:
+class Run:
     """One call of `minimize`, inputs checked. `untraced` is the user's objective, which JAX can debug."""
 
     def __init__(self, setup: Setup, untraced: Callable[[PyTree], Any]):
+        setup = dataclasses.replace(setup, plan=dataclasses.replace(setup.plan, shardings=shardings_of(setup.x)))
         self.untraced = untraced
         self.problem, self.solver, self.settings = self.parts = setup.parts
         self.plan, self.x, self.rebuild, self.steps = setup.plan, setup.x, setup.rebuild, setup.steps
@@ -136,7 +165,7 @@ class _Run:
         history = {name: records[:, i] for i, name in enumerate(self.plan.record)}
         history["step"] = jnp.arange(rows + 1) * every
         return Solution(
-            self._model(end.state.x),
+            self._model(end.state),
             end.measures,
             status,
             step,
@@ -165,7 +194,7 @@ class _Run:
         hosts = Hosts((leaves, self.x))
         saved = None
         if keeper is not None and (found := keeper.load()) is not None:
-            saved = Resumed(found, keeper.about, self.setup, self._start, self._advance)
+            saved = self._resumed(found, keeper.about)
         carry, history, spent = self._begin(saved)
         code, step = int(carry.monitor.code), int(carry.step)
         if step > self.steps:
@@ -216,7 +245,7 @@ class _Run:
                     if finite:
                         seconds = np.float64(time.perf_counter() - clock + spent)
                         kept = {"carry": carry, "history": history.table(), "seconds": seconds}
-                        keeper.save(step, kept, write=hosts.is_primary)
+                        keeper.save(step, kept, write=hosts.is_primary, header=self._header(), point=carry.state.x)
 
         account, cause = [exact(carry.state.calls, carry.laps), carry.loop_calls, check_calls], ""
         measures, aux, more = (None, None, Calls()) if code == encode(Ending.DIVERGED) else self._finish(carry.state)
@@ -231,7 +260,7 @@ class _Run:
             measures, aux, more = self._finish(carry.state)
             account.append(more)
             cause = self._cause(carry, step)
-            debug(lambda: self._advance(_to_device(_to_host(carry)), step).state.x, self.untraced, self.problem.measure)
+            debug(lambda: self._advance(to_device(_to_host(carry)), step).state.x, self.untraced, self.problem.measure)
         ending, test = decode(encode(Ending.STEP_LIMIT) if code <= Ending.RUNNING else code)
         numbers, table = history.table()
         columns = {name: table[:, i] for i, name in enumerate(self.plan.record)}
@@ -242,7 +271,7 @@ class _Run:
             eqx.tree_at(lambda s: s.calls, carry.state, account[0]) if np.any(np.asarray(carry.laps)) else carry.state
         )
         return Solution(
-            self._model(state.x),
+            self._model(state),
             measures,
             status,
             np.int32(step),
@@ -255,10 +284,17 @@ class _Run:
             warnings=_doubts(measures, columns),
         )
 
-    def _model(self, x: PyTree) -> PyTree:
+    def _model(self, state: Any) -> PyTree:
         """The final point in the user's form; a network gets its running statistics."""
-        statistics = self.problem.statistics(x) if model_state.has_statistics(self.rebuild) else None
-        return model_state.with_statistics(self.rebuild(x), statistics)
+        statistics = self.problem.statistics(state.x) if model_state.has_statistics(self.rebuild) else None
+        return model_state.with_statistics(self.rebuild(state.x), statistics)
+
+    def _resumed(self, found: SavedRun, about: Mapping[str, Any]) -> Resumed:
+        return Resumed(found, about, self.setup, self._start, self._advance)
+
+    def _header(self) -> dict[str, Any]:
+        """What a checkpoint holds besides the identity of the run and its arrays."""
+        return {}
 
     def _begin(self, saved: Resumed | None) -> tuple[Carry, History, float]:
         """The carry, the records and the run time so far, at the start of the run or from a checkpoint."""
@@ -306,7 +342,7 @@ class _Run:
 
         if type(self.solver).cause is Solver.cause:
             return ""
-        return ask(carry.state, lost) or ask(self._advance(_to_device(_to_host(carry)), lost).state, lost + 1)
+        return ask(carry.state, lost) or ask(self._advance(to_device(_to_host(carry)), lost).state, lost + 1)
 
     def _before_loss(self, snapshot: Carry, lost: int) -> tuple[Carry, int]:
         """The last finite point before the step `lost`, and the first step whose point is not finite.
@@ -317,7 +353,7 @@ class _Run:
         every = int(self.settings.every)
 
         def again(carry: Carry, until: int) -> Carry:
-            return self._advance(_to_device(carry), until)  # its records are not used: they exist already
+            return self._advance(to_device(carry), until)  # its records are not used: they exist already
 
         if state_measures(self.problem, snapshot.state):
             return again(snapshot, lost - 1), lost
@@ -328,7 +364,7 @@ class _Run:
                 held = _to_host(carry)
             else:
                 lost = max(int(carry.step), int(held.step) + 1)
-        return _to_device(held), lost
+        return to_device(held), lost
 
     def _progress(self, carry: Carry, step: int, clock: float) -> Progress:
         """The state of the run for the progress bar and the callback."""
@@ -360,11 +396,11 @@ def _is_finite(measures: dict[str, Any]) -> bool:
 
 
 def _to_host(tree: Any) -> Any:
-    """A copy that stays valid when the original is donated, in host memory where that is possible."""
+    """A copy that stays valid when the original is donated, in host memory unless it is sharded."""
     # NumPy cannot hold a key of `jax.random`, which an optimizer's state may contain.
-    return jax.tree.map(lambda leaf: leaf.copy() if trees.is_key(leaf) or is_spread(leaf) else np.array(leaf), tree)
+    return jax.tree.map(lambda leaf: leaf.copy() if trees.is_key(leaf) or is_sharded(leaf) else np.array(leaf), tree)
 
 
-def _to_device(tree: Any) -> Any:
+def to_device(tree: Any) -> Any:
     """A copy on the device, to be donated."""
-    return jax.tree.map(lambda leaf: leaf.copy() if is_spread(leaf) else jax.device_put(leaf.copy()), tree)
+    return jax.tree.map(lambda leaf: leaf.copy() if is_sharded(leaf) else jax.device_put(leaf.copy()), tree)

@@ -11,9 +11,10 @@ from jaxtyping import PyTree
 from . import model_state
 from .binding import bind
 from .constraint_forms import with_constraints
-from .errors import check_flag
+from .errors import InputError, check_flag
 from .network_sum import NetworkSum
 from .problem import FiniteSum, Objective, Problem
+from .stream import Stream
 
 __all__ = ["Prepared", "prepare_problem"]
 
@@ -54,6 +55,10 @@ def prepare_problem(
     **Raises:** `InputError` where one of them cannot be used.
     """
     check_flag("has_aux", has_aux)
+    if isinstance(problem, Stream):  # the loop opens it
+        if not needs or args or has_aux or constraints is not None:
+            raise InputError("problem", problem.label, "a solver with a stream, and no args, has_aux or constraints")
+        return Prepared(problem, *model_state.split(x0), problem)
     has_workers = "workers" in getattr(problem, "oracles", ())
     training = bool(needs) and constraints is None and (type(problem) is FiniteSum or has_workers)
     x, rebuild = model_state.split(x0, training=training)

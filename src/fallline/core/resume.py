@@ -23,7 +23,7 @@ from .array_file import named
 from .chunk import Carry
 from .errors import InputError, warn
 from .history import History
-from .run_identity import difference, has_same_start, is_proved, runs_only_optax
+from .run_identity import difference, difference_without_data, has_same_start, is_proved, runs_only_optax
 from .saved_run import CODE, POINT, SavedRun, path_parts, restore
 from .setup import Setup
 from .tracing.program import Static
@@ -42,6 +42,7 @@ class Resumed:
     """A checkpoint that was found to belong to the run `setup`, whose header is `about`.
 
     `start(x)` gives the carry and the record before a first step from `x`; `advance(carry, until)` takes steps.
+    It is None for a stream, whose data cannot be compared or replayed.
 
     **Raises:** `InputError` where it belongs to another run.
     """
@@ -52,13 +53,17 @@ class Resumed:
         about: Mapping[str, Any],
         setup: Setup,
         start: Callable[[PyTree], tuple[Carry, Array]],
-        advance: Callable[[Carry, int], Carry],
+        advance: Callable[[Carry, int], Carry] | None,
     ):
         self._saved, self._about, self._setup, self._start, self._advance = saved, about, setup, start, advance
         begun, _ = start(setup.x)
         leaves = named(begun)
+        saved = self._saved = saved.with_shards(leaves)
         self._arrays = saved.arrays
-        if not (is_proved(saved, about) and leaves.keys() == saved.arrays.keys()):
+        if advance is None:
+            if (part := difference_without_data(saved, about)) or leaves.keys() != saved.arrays.keys():
+                self._refuse(part or "solver")
+        elif not (is_proved(saved, about) and leaves.keys() == saved.arrays.keys()):
             self._saved = dataclasses.replace(saved, arrays=_with_lists_stacked(saved.arrays, leaves))
             self._adopt(begun)
 
@@ -149,7 +154,7 @@ class Resumed:
         name, every = setup.problem.measures[0], saved.about["every"]
         steps = saved.history["step"]
         steps = steps[(steps > 0) & (steps <= max(_REPLAYED, every))]
-        if name not in saved.history or name not in setup.plan.record or not len(steps):
+        if self._advance is None or name not in saved.history or name not in setup.plan.record or not len(steps):
             return True
         carry = self._advance(begun, int(steps[-1]))
         found = np.asarray(carry.rows, np.float64)[steps // every - 1, setup.plan.record.index(name)]

@@ -33,7 +33,7 @@ from .solver import Solver
 from .tracing.fingerprint import fingerprint
 from .tracing.program import Static
 
-__all__ = ["difference", "has_same_start", "identify", "is_proved", "runs_only_optax"]
+__all__ = ["difference", "difference_without_data", "has_same_start", "identify", "is_proved", "runs_only_optax"]
 
 _HASHED = ("problem", "start", "key", "stop", "record", "every", "solver")
 _PACKAGES = ("jaxlib", "numpy", "optax", "equinox", "flax", "numpyro")
@@ -104,6 +104,15 @@ def difference(saved: SavedRun, about: Mapping[str, Any], setup: Setup) -> str |
         if settings.get(path, text) != text and path not in defaults:
             return "solver"
     return None
+
+
+def difference_without_data(saved: SavedRun, about: Mapping[str, Any]) -> str | None:
+    """`difference`, for a run whose data and programs vary with its batches."""
+    if _get(saved, "settings") != about["settings"]:
+        return "solver"
+    return next(
+        (name for name in ("start", "key", "stop", "record", "every") if saved.about[name] != about[name]), None
+    )
 
 
 def has_same_start(saved: SavedRun, setup: Setup) -> bool:

@@ -19,6 +19,7 @@ from .calls import Calls
 from .chunk import decode, encode
 from .errors import InputError
 from .hosts import placed
+from .shard_files import with_shards
 from .status import OWN_TEST, Ending
 
 __all__ = ["CODE", "POINT", "SavedRun", "path_parts", "read_run", "restore"]
@@ -52,12 +53,19 @@ class SavedRun:
     format: int
     about: dict[str, Any]
 
+    def with_shards(self, like: Mapping[str, Any]) -> SavedRun:
+        """The run with the arrays that were sharded over processes, placed as those of the same paths in `like`."""
+        names = [name.removeprefix(_CARRY) for name in self.about.get("shards", ())]
+        return dataclasses.replace(self, arrays=with_shards(self.path, self.arrays, names, like))
+
     def __repr__(self) -> str:
         return f"<SavedRun: {self.path}, step {self.steps}, {len(self.history['step'])} records; calls: {self.calls}>"
 
 
-def read_run(path: Path) -> SavedRun:
+def read_run(path: Path, *, gathered: bool = False) -> SavedRun:
     """The run in a checkpoint file of any format.
+
+    Arrays that were sharded over processes are only described, by shape and dtype, unless they are to be `gathered`.
 
     **Raises:** `CheckpointError` where the file is damaged or holds no run.
     """
@@ -68,6 +76,9 @@ def read_run(path: Path) -> SavedRun:
         if version == 1:
             arrays, about = _from_format_1(arrays, about)
         _check_header(about, version)
+        shards = about.get("shards", {})
+        arrays |= {name: jax.ShapeDtypeStruct(tuple(shape), jnp.dtype(kind)) for name, (kind, shape) in shards.items()}
+        arrays = with_shards(path, arrays, shards if gathered else (), None)
         carry = {name.removeprefix(_CARRY): array for name, array in arrays.items() if name.startswith(_CARRY)}
         steps, seconds = _integer(carry[".step"]), arrays["['seconds']"]
         require(0 <= steps < 2**31, "a step counter of 32 bits")
@@ -127,7 +138,7 @@ def path_parts(path: str) -> tuple[str | int, ...]:
 def _nested(leaves: Mapping[tuple[str | int, ...], Any]) -> PyTree:
     """Dictionaries and lists with these leaves at their paths."""
     if () in leaves:
-        return np.array(leaves[()])
+        return leaves[()] if isinstance(leaves[()], jax.ShapeDtypeStruct) else np.array(leaves[()])
     groups: dict[str | int, dict[tuple[str | int, ...], Any]] = {}
     for parts, leaf in leaves.items():
         groups.setdefault(parts[0], {})[parts[1:]] = leaf

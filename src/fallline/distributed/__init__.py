@@ -31,6 +31,7 @@ from .round import Account, Round
 from .rules import Adopt, Gradient, LocalSteps, Momentum, Step
 from .sharded import Sharded, shard
 from .sign_sgd_majority_vote import density, sign_failure_bound, sign_sgd_majority_vote, signal_to_noise
+from .stream import ShardedStream
 from .topk_sparsified import dense_shadow, topk_sparsified
 from .unreliable_network import mixing_constants, unreliable_network
 from .workers import mesh_of
@@ -62,6 +63,7 @@ __all__ = [
     "Round",
     "SaddlePoint",
     "Sharded",
+    "ShardedStream",
     "ShiftedDecay",
     "SignFlip",
     "Signs",

@@ -35,6 +35,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import equinox as eqx
@@ -44,10 +45,15 @@ import numpy as np
 import optax
 from jaxtyping import Array, Float, Int, PyTree
 
-from ..core import trees
+from ..core import model_state, trees
+from ..core.array_file import read_arrays
 from ..core.calls import Calls, strong
+from ..core.checkpoint import Checkpoint, Keeper, restore
 from ..core.errors import InputError, RunError, check_choice, check_count, check_flag, check_fraction, check_positive
+from ..core.hosts import Hosts
+from ..core.placement import shardings_of, with_shardings
 from ..core.problem import Problem
+from ..core.run_identity import identify
 from ..core.setup import prepare
 from ..core.solver import State, begin
 from .client import at_round, check_optimizer, check_step_size, descend
@@ -57,7 +63,7 @@ from .sharded import Sharded
 
 __all__ = ["CO2", "co2", "co2_overlapped"]
 
-_MEMORY = 0.9  # of the running mean C
+GAP_MEMORY = 0.9  # of the running mean C
 
 
 class Outer(NamedTuple):
@@ -134,7 +140,7 @@ class CO2(Method):
     def apply(self, state: CO2State, mean: Float[Array, " d"]) -> CO2State:
         """The outer step, with the mean that has arrived."""
         (momentum, gap, usual), size = state.outer, at_round(self.step_size, state.rounds - 1)
-        usual = jnp.where(usual > 0, _MEMORY * usual + (1 - _MEMORY) * gap, gap)
+        usual = jnp.where(usual > 0, GAP_MEMORY * usual + (1 - GAP_MEMORY) * gap, gap)
         penalty = self.constant if self.penalty is None else 1 + gap / jnp.where(usual > 0, usual, 1)
         momentum = jnp.clip(self.momentum * momentum + mean / penalty, -self.clip, self.clip)
         move = self.outer_step_size * size * momentum
@@ -211,10 +217,19 @@ def co2(
     return CO2(*numbers, form, overlap, optimizer, measured=measured)
 
 
-def co2_overlapped(problem: Sharded, x0: PyTree, solver: CO2, *, rounds: int = 100, key: Any = None) -> PyTree:
+def co2_overlapped(
+    problem: Sharded,
+    x0: PyTree,
+    solver: CO2,
+    *,
+    rounds: int = 100,
+    key: Any = None,
+    checkpoint: Checkpoint | str | Path | None = None,
+) -> PyTree:
     """Run CO2 while a second thread does the exchange, so that a round takes the longer of computing and sending.
 
-    The iterates are those of `minimize` with the same arguments, but there are no records or checkpoints.
+    The iterates are those of `minimize` with the same arguments, but there are no records. With a `checkpoint`, a
+    folder for this run alone, the same call resumes it.
 
     **Returns:** the model after the last exchange, in the form of `x0`.
 
@@ -230,13 +245,39 @@ def co2_overlapped(problem: Sharded, x0: PyTree, solver: CO2, *, rounds: int = 1
         with jax.enable_x64(is_wide):  # each thread has its own setting
             return jax.block_until_ready(_exchange(problem, pending))
 
-    state = eqx.filter_jit(begin)(solver, problem, setup.x, None)
+    shardings, hosts, keeper = shardings_of(setup.x), Hosts((problem, setup.x)), None
+    state = eqx.filter_jit(lambda *given: with_shardings(begin(*given), shardings))(solver, problem, setup.x, None)
+    if checkpoint is not None:
+        keeper = Keeper(checkpoint := Checkpoint.of(checkpoint), {**identify(setup), "kind": "co2_overlapped"})
+        state = _resumed(checkpoint, keeper.about, state, setup.steps)
     with ThreadPoolExecutor(1) as thread:
-        for t in range(1, setup.steps + 2):
+        for t in range(int(state.rounds) + 1, setup.steps + 2):
             sending, worked = thread.submit(send, state.pending), state
             if t <= setup.steps:
                 worked = solver.compute(problem, state, None if key is None else jax.random.fold_in(key, t))
             if not np.isfinite(mean := sending.result()).all():
                 raise RunError(f"CO2 diverged in round {t - 1}: {solver.cause(problem, state, key=None)}")
-            state = jax.block_until_ready(solver.apply(worked, mean))
-    return setup.rebuild(state.x)
+            state = jax.block_until_ready(_applied(solver, worked, mean, shardings))
+            if keeper is not None and t <= setup.steps and hosts.agree(keeper.is_due() or t == setup.steps)[0]:
+                keeper.save(t, state, write=hosts.is_primary)
+    statistics = problem.statistics(state.x) if model_state.has_statistics(setup.rebuild) else None
+    return model_state.with_statistics(setup.rebuild(state.x), statistics)
+
+
+@eqx.filter_jit
+def _applied(solver: CO2, state: CO2State, mean: Array, shardings: Any) -> CO2State:
+    return with_shardings(solver.apply(state, mean), shardings)
+
+
+def _resumed(checkpoint: Checkpoint, about: Any, state: CO2State, rounds: int) -> CO2State:
+    """The state in the newest checkpoint, or else this one."""
+    if not (files := checkpoint.files()):
+        return state
+    arrays, stored = read_arrays(files[-1])
+    same_code = stored.get("software") == about["software"]
+    for name in ("kind", "start", "key", "settings", "problem" if same_code else "summaries"):
+        if stored.get(name) != about[name]:
+            raise InputError("checkpoint", checkpoint.folder, f"a folder of the same run; it differs in: {name}")
+    if (done := int((state := restore(arrays, state)).rounds)) > rounds:
+        raise InputError("rounds", rounds, f"at least {done}, the rounds already taken in the checkpoint")
+    return state

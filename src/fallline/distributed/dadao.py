@@ -23,7 +23,8 @@ Guarantee: if every f_i is μ-strongly convex and L-smooth, and 2 χ₁ χ₂ �
 the minimum falls as exp(−t √(μ/L) / 8√2); the constant is as recalled.
 
 Departures: the authors start all vectors at 0; here that origin is moved to `x0`. μ and L are estimated at `x0` if they
-are not given. The graph does not change with time, and the events are simulated on one device.
+are not given. The graph does not change with time. On a mesh, all devices follow one drawn log of events: each
+computes the gradients of its own nodes, and a gossip between two devices is a collective operation of all.
 
 Use it to study strongly convex problems on networks without a common clock. For other losses there is no guarantee.
 Where the nodes can keep in step, try `extra`: on well-conditioned problems it needs fewer gradients and messages.
@@ -32,6 +33,7 @@ Where the nodes can keep in step, try `extra`: on well-conditioned problems it n
 from __future__ import annotations
 
 import dataclasses
+import functools
 from typing import Any, ClassVar
 
 import equinox as eqx
@@ -48,6 +50,7 @@ from .federation import Answer, left_open
 from .graphs import Graph, as_graph, gossip_rates, graph_for
 from .replicas import OnGraph, ReplicaState, copies, curvatures, full_gradient, mean_model
 from .sharded import Sharded
+from .workers import AXIS
 
 __all__ = ["Dadao", "dadao", "draw_events", "flow"]
 
@@ -69,6 +72,7 @@ class Dadao(OnGraph):
     """See `dadao`. The weights of the graph are its rates."""
 
     random: ClassVar[bool] = True
+    runs_on_mesh: ClassVar[bool] = True
 
     chi_1: Any
     strong_convexity: Any
@@ -83,7 +87,8 @@ class Dadao(OnGraph):
             top = jnp.maximum(largest, 0 if mu is None else mu) if top is None else top
             mu = jnp.clip(least, _FLATTEST * top, top) if mu is None else mu
         mu, top, zero = (jnp.asarray(number, v.dtype) for number in (mu, top, 0))
-        replicas, others = copies((v, jnp.outer(jnp.array([1, -mu / 2, -mu / 2, 0, 0]), v)), problem.workers.count)
+        first, workers = (v, jnp.outer(jnp.array([1, -mu / 2, -mu / 2, 0, 0]), v)), problem.workers
+        (replicas, others), _ = workers.spread(lambda _, first: (copies(first, workers.local), None))((), first)
         return DadaoState(x, strong(calls + Calls(local_gradient=0)), replicas, others, mu, top, zero, jnp.int32(0))
 
     def step(self, problem: Problem, state: DadaoState, *, key: Array | None) -> DadaoState:
@@ -96,17 +101,36 @@ class Dadao(OnGraph):
         by_gradient = jnp.array([-1 / (4 * L), -1 / (4 * s * L), 0, 1 + s / 4, 0, 0], L.dtype)
         by_gossip = jnp.array([0, 0, 0, 0, -1 / 2, -2 * chi_1 / s], L.dtype)
 
-        def event(nodes: Array, item: PyTree) -> tuple[Array, None]:
-            (i, j), flows = item
+        workers = problem.workers
+
+        def event(data: PyTree, nodes: Array, item: PyTree) -> tuple[Array, None]:
+            (pair, flows), first = item, workers.ids()[0]
+            is_here, (i, j) = pair // workers.local * workers.local == first, pair % workers.local
             a, b = _followed(flows, jnp.stack([nodes[i], nodes[j]]))
 
             def gradient() -> Array:
-                own = jax.tree.map(lambda data: jnp.asarray(data)[i], problem.data)
+                own = jax.tree.map(lambda part: jnp.asarray(part)[i], data)
                 return jnp.outer(by_gradient, full_gradient(problem, own, a[0], state.x) - nu * a[0] - a[3])
 
-            jump = jax.lax.cond(i == j, gradient, lambda: jnp.outer(by_gossip, a[2] + a[4] - b[2] - b[4]))
-            nodes = jax.lax.dynamic_update_index_in_dim(nodes, b - jump, j, 0)
-            return jax.lax.dynamic_update_index_in_dim(nodes, a + jump, i, 0), None  # for i = j this one counts
+            def gossip() -> Array:
+                if workers.mesh is None:
+                    return jnp.outer(by_gossip, a[2] + a[4] - b[2] - b[4])
+                q = jnp.where(is_here[0], a[2] + a[4], 0) - jnp.where(is_here[1], b[2] + b[4], 0)
+                is_remote = pair[0] // workers.local != pair[1] // workers.local
+                return jnp.outer(by_gossip, jax.lax.cond(is_remote, lambda: jax.lax.psum(q, AXIS), lambda: q))
+
+            if workers.mesh is None:
+                jump = jax.lax.cond(i == j, gradient, gossip)
+                nodes = jax.lax.dynamic_update_index_in_dim(nodes, b - jump, j, 0)
+                return jax.lax.dynamic_update_index_in_dim(nodes, a + jump, i, 0), None  # for i = j this one counts
+            jump = jax.lax.switch(jnp.where(pair[0] == pair[1], is_here[0], 2), (lambda: 0 * a, gradient, gossip))
+            i, j = jnp.where(is_here, jnp.stack([i, j]), workers.local)  # nothing is written beyond the last node
+            return nodes.at[j].set(b - jump, mode="drop").at[i].set(a + jump, mode="drop"), None
+
+        def stage(local: PyTree, log: PyTree) -> tuple[Array, PyTree]:
+            nodes, _ = jax.lax.scan(functools.partial(event, local[0]), local[1], log[:2])
+            nodes = _followed(log[2][workers.ids()], nodes)
+            return nodes, mean_model(workers.gather(nodes[:, 0]), state.x)
 
         def wait(clocks: Array, item: PyTree) -> tuple[Array, Array]:
             time, pair = item
@@ -115,12 +139,12 @@ class Dadao(OnGraph):
         times, pairs = draw_events(graph, self.events or _EVENTS * n, key, L.dtype)
         clocks, waits = jax.lax.scan(wait, jnp.zeros(n, L.dtype), (times, pairs))
         nodes = jnp.concatenate([state.replicas[:, None], state.others], axis=1)
-        nodes, _ = jax.lax.scan(event, nodes, (pairs, flow(waits, nu, s)))
-        nodes = _followed(flow(times[-1] - clocks, nu, s), nodes)
+        log = pairs, flow(waits, nu, s), flow(times[-1] - clocks, nu, s)
+        nodes, x = workers.spread(stage)((problem.data, nodes), log)
         gradients = jnp.sum(pairs[:, 0] == pairs[:, 1], dtype=jnp.int32)
         return dataclasses.replace(
             state,
-            x=mean_model(nodes[:, 0], state.x),
+            x=x,
             calls=state.calls + Calls(local_gradient=gradients),
             replicas=nodes[:, 0],
             others=nodes[:, 1:],

@@ -14,6 +14,7 @@ import numpy as np
 from jaxtyping import Array, Float, Int, PyTree
 
 from ..core import trees
+from ..core.hosts import whole
 from ..parts.scaling import ColumnScales
 from .replicas import full_gradient, stacked
 from .sharded import Sharded
@@ -31,16 +32,24 @@ def _rows(problem: Any) -> PyTree:
     return getattr(problem, "rows", problem.data)
 
 
+def _on_host(problem: Sharded) -> PyTree:
+    return jax.tree.map(whole, _rows(problem))
+
+
+def _placed(problem: Sharded, rows: PyTree) -> PyTree:
+    return jax.device_put(rows) if problem.workers.mesh is None else problem.workers.put(rows)
+
+
 def features_of(problem: Sharded) -> Float[np.ndarray, "rows features"]:
     """The features of all nodes, for a linear loss."""
-    features = np.asarray(jax.tree.leaves(_rows(problem))[0])
+    features = np.asarray(jax.tree.leaves(_on_host(problem))[0])
     return features.reshape(-1, features.shape[-1])
 
 
 def standardized(problem: Sharded, scales: ColumnScales, dtype: Any) -> Sharded:
     """The problem with standardized features."""
-    features = scales.standardize(jax.tree.leaves(_rows(problem))[0]).astype(dtype)
-    return eqx.tree_at(lambda p: jax.tree.leaves(_rows(p))[0], problem, jnp.asarray(features))
+    features = scales.standardize(jax.tree.leaves(_on_host(problem))[0]).astype(dtype)
+    return eqx.tree_at(lambda p: jax.tree.leaves(_rows(p))[0], problem, _placed(problem, features))
 
 
 def in_standard_units(x: Any, center: Any, scale: Any) -> np.ndarray:
@@ -63,7 +72,7 @@ def _slopes(nodes: Sharded, v: Float[Any, "nodes d"], like: PyTree) -> tuple[Arr
         rows = nodes.rows_of(own, jnp.arange(count) % nodes.size_of(own))
         return full_gradient(nodes, own, v, like), *example_gradients(nodes, trees.unflatten(v, like), rows)
 
-    return jax.vmap(of_node)(nodes.data, v)
+    return nodes.workers.gathered(of_node, nodes.data, v)
 
 
 @eqx.filter_jit
@@ -96,8 +105,10 @@ def lower_value(
             if (size := np.sqrt(np.mean((along * values) ** 2))) > 0:
                 tried = (v - _LENGTHS[:, None, None] * (level / size * along @ vectors)).astype(v.dtype)
                 least = np.fmin.reduce([least, *(float(_value(problem, point, like)) for point in tried)])
-    blind = with_mean_inputs(_rows(problem.nodes), 1 if hasattr(problem.nodes, "rows") else 2)
-    without = problem if blind is None else eqx.tree_at(lambda p: _rows(p.nodes), problem, jax.device_put(blind))
+    blind = with_mean_inputs(_on_host(problem.nodes), 1 if hasattr(problem.nodes, "rows") else 2)
+    without = (
+        problem if blind is None else eqx.tree_at(lambda p: _rows(p.nodes), problem, _placed(problem.nodes, blind))
+    )
     trivial = float(_value(without, 0 * v if blind is None else v, like))
     if value - least > np.fmax(_OF_VALUE * abs(value), _OF_GAIN * (trivial - least)):
         return f"one step lowers the objective from {value:.4g} to {least:.4g}; standardize the features"

@@ -27,7 +27,8 @@ minimum for any ρ. With the logarithm it is a heuristic that may not converge, 
 
 Departures: during the first 1,000 rounds ρ is doubled or halved to balance the two residuals. Nodes take a fixed number
 of steps on their problems, and what remains of these counts as a residual. At the end, nodes whose copies have met get
-the mean of their models, so that these are equal bit for bit. The graph is simulated on one device.
+the mean of their models, so that these are equal bit for bit. On a mesh, each device solves the problems of
+its own nodes, and all receive the models and update every edge.
 
 Use it where each owner has too few rows for a model of their own, the owners fall into unknown groups, and the graph
 mostly joins those of one group. It keeps four vectors of the size of a model for each edge.
@@ -109,7 +110,7 @@ class Coupled(Problem):
         v = jax.vmap(trees.flatten)(x)
         (i, j), strengths = self.method.edges(len(v))
         penalties = strengths * self.method.penalty(jnp.linalg.norm(v[i] - v[j], axis=1))
-        return (jnp.sum(jax.vmap(loss)(x, self.nodes.data)) + jnp.sum(penalties)) / len(v)
+        return (jnp.sum(self.nodes.workers.gathered(loss, x, self.nodes.data)) + jnp.sum(penalties)) / len(v)
 
     def measure(self, x: PyTree) -> dict[str, Float[Array, ""]]:
         return {"value": self.value(x)}
@@ -125,6 +126,8 @@ class NetworkLasso(OnGraph):
 
     `prepared` sets `units`, the centers and scales of standardized features, and `doubts`, its warnings.
     """
+
+    runs_on_mesh: ClassVar[bool] = True
 
     strength: Any
     log_scale: Any
@@ -157,7 +160,7 @@ class NetworkLasso(OnGraph):
         (nodes, like), is_coupled = _parts(problem, x), isinstance(problem, Coupled)
         v = jax.vmap(trees.flatten)(x) if is_coupled else copies(trees.flatten(x), nodes.workers.count)
         z, one = v[self.edges(len(v))[0]], jnp.ones((), v.dtype)
-        memories = jax.vmap(lambda own: node_of(nodes, own, like).first_memory())(nodes.data)
+        memories = nodes.workers.gathered(lambda own: node_of(nodes, own, like).first_memory(), nodes.data)
         admm = trees.copy_tree(self.warm) or Admm(z, 0 * z, jnp.zeros(z.shape[1], bool), one, 0 * one, memories)
         done = jnp.bool_(False) if is_coupled else None
         return LassoState(x, strong(Calls(local_gradient=0)), v, admm, jnp.int32(0), one, done=done)
@@ -172,7 +175,7 @@ class NetworkLasso(OnGraph):
         def solve(own: PyTree, v: Array, memory: PyTree, a: Array, center: Array) -> Any:
             return node_of(nodes, own, like).solve(v, memory, a, center, self.local_steps)
 
-        v, memories, errors, gradients = jax.vmap(solve)(nodes.data, v, memories, rho * degrees, centers)
+        v, memories, errors, gradients = nodes.workers.gathered(solve, nodes.data, v, memories, rho * degrees, centers)
 
         wanted = v[ends] + u
         distances = jnp.linalg.norm(wanted[0] - wanted[1], axis=1)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import equinox as eqx
 import jax
@@ -68,14 +68,16 @@ class Replicated(Method):
 
 
 class OnGraph(Replicated):
-    """One whose workers talk along the edges of a graph, simulated on one device. None is the default graph."""
+    """One whose workers talk along the edges of a graph. None is the default graph."""
+
+    runs_on_mesh: ClassVar[bool] = False
 
     graph: Graph | None
 
     def check(self, problem: Problem, x: PyTree) -> None:
         assert isinstance(problem, Sharded)
         graph_for(problem.workers.count, self.graph)
-        if problem.workers.mesh is not None:
+        if problem.workers.mesh is not None and not self.runs_on_mesh:
             raise InputError("mesh", "one", f"None: {self.name} simulates its graph on one device")
 
 
@@ -114,7 +116,9 @@ def curvatures(problem: Sharded, x: PyTree) -> tuple[Float[Array, ""], Float[Arr
 
         return jax.lax.map(end, jnp.array([-1, 1], v.dtype))
 
-    found = jax.lax.map(ends, problem.data)
+    found = problem.workers.spread(lambda data, _: (None, problem.workers.gather(jax.lax.map(ends, data))))(
+        problem.data, ()
+    )[1]
     return jnp.min(found), jnp.max(jnp.abs(found)), Calls(hvp=2 * steps)
 
 

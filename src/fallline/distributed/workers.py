@@ -130,6 +130,10 @@ class Workers(eqx.Module):
         (kept, _), results = jax.lax.scan(body, (kept, shared), (places, stacked))
         return results, kept
 
+    def gathered(self, work: Callable[..., PyTree], *stacked: PyTree) -> PyTree:
+        """`vmap(work)(*stacked)`, where each device does the work of its own workers, and all get the results."""
+        return self.spread(lambda local, _: (None, self.gather(jax.vmap(work)(*local))))(stacked, ())[1]
+
     def gather(self, stacked: PyTree) -> PyTree:
         """The entries of all workers, in order, on every device (inside `spread`)."""
         if self.mesh is None:

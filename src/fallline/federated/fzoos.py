@@ -171,7 +171,7 @@ def fzoos(
     scale: float | None = None,
     box: tuple[float, float] | None = None,
 ) -> FZooS:
-    """FZooS (Shu et al. 2023), a method for `train`. It never differentiates the loss.
+    """FZooS (Shu et al. 2023), a method for `train`. It never differentiates the loss, which may be a NumPy function.
 
     A query is a client's mean loss over all its rows; `calls.local_value` counts them all. A client makes 10 at the
     start, and with the defaults 106 in a round.

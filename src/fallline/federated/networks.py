@@ -2,18 +2,52 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable
 from typing import Any
 
-from jaxtyping import PyTree
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jaxtyping import Array, PyTree
 
-from ..core import model_state
+from ..core import model_state, trees
 from ..core.errors import InputError
+from ..core.host_calls import call_host
 from ..core.models.tensors import is_torch_module
 from ..core.models.torch_loss import TorchLoss
 from ..distributed.federation import Method
 
 __all__ = ["UserModel"]
+
+
+@dataclasses.dataclass(frozen=True)
+class _JaxOrNumpy:
+    """A loss whose values alone are needed. If JAX cannot trace it, it is called on the host with NumPy arrays."""
+
+    loss: Callable[..., Any]
+
+    @property
+    def __name__(self) -> str:
+        return getattr(self.loss, "__name__", type(self.loss).__name__)
+
+    def __call__(self, x: PyTree, batch: PyTree) -> Array:
+        try:
+            return self.loss(x, batch)
+        except (TypeError, jax.errors.JAXIndexError):  # an error of the function itself comes again on the host
+            pass
+        (leaves, structure), rows = jax.tree.flatten((x, batch)), len(jax.tree.leaves(batch)[0])
+        forms = [(a.shape, np.float64 if trees.is_floating(a) else a.dtype) for a in leaves]
+
+        def on_host(*vectors: np.ndarray) -> np.ndarray:
+            arrays = [v.reshape(shape).astype(dtype) for v, (shape, dtype) in zip(vectors, forms, strict=True)]
+            losses = np.atleast_1d(np.asarray(self.loss(*jax.tree.unflatten(structure, arrays)), np.float64))
+            if losses.shape != (rows,):
+                raise InputError("loss", f"shape {losses.shape} from {rows} rows", "one real loss for each row")
+            return losses
+
+        vectors = [jnp.ravel(a).astype(trees.real_dtype(x)) for a in leaves]
+        return call_host(on_host, rows, *vectors, written=(self.loss,))
 
 
 class UserModel:
@@ -33,8 +67,11 @@ class UserModel:
                 raise InputError("method", method.name, expected)
             loss = TorchLoss(x0, loss)
             x0 = loss.start
-        self.loss: Any = loss
         self.x, self.rebuild = model_state.split(x0)
+        is_plain = not isinstance(self.rebuild, model_state.Rebuild) and not model_state.draws(loss, self.rebuild)
+        if isinstance(method, Method) and not method.differentiates and is_plain and callable(loss):
+            loss = _JaxOrNumpy(loss)
+        self.loss: Any = loss
         self.statistics = model_state.statistics_of(x0) if model_state.has_statistics(self.rebuild) else None
 
     def export(self, x: PyTree, statistics: model_state.Statistics | None = None) -> PyTree:

@@ -1,0 +1,131 @@
+"""CO2 around a PyTorch optimizer; `fallline.distributed.co2` has the method."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from ..core.errors import InputError
+from ..core.models.tensors import pytorch
+from ..distributed.co2 import GAP_MEMORY, co2
+
+__all__ = ["CO2"]
+
+
+class CO2:
+    """Local steps on each process, whose mean is sent during the next ones and applied one round late.
+
+    Use it in the place of the optimizer, on a module that is not wrapped in `DistributedDataParallel`, and call
+    `finish` at the end. All processes begin with the parameters of the first. Buffers stay local. Give a learning rate
+    scheduler the inner optimizer.
+
+    **Arguments:**
+    - `optimizer`: any `torch.optim.Optimizer`. The step size γ is the learning rate of its first group.
+    - `local_steps`, `momentum`, `outer_step_size`, `penalty`, `clip`: as for `fallline.distributed.co2`.
+    - `group`: a process group, by default all processes.
+
+    **Attributes:** `bytes_sent`, what this process has sent, counted as for a ring all-reduce.
+
+    **Raises:** `InputError` for a number out of range, and before `torch.distributed.init_process_group`.
+    """
+
+    def __init__(
+        self,
+        optimizer: Any,
+        *,
+        local_steps: int = 10,
+        momentum: float = 0.3,
+        outer_step_size: float = 1.0,
+        penalty: str | float | None = "norm",
+        clip: float | None = None,
+        group: Any = None,
+    ):
+        torch = self._torch = pytorch()
+        if not isinstance(optimizer, torch.optim.Optimizer):
+            raise InputError("optimizer", type(optimizer).__name__, "a torch.optim.Optimizer")
+        self._method = co2(
+            local_steps=local_steps, momentum=momentum, outer_step_size=outer_step_size, penalty=penalty, clip=clip
+        )
+        if not torch.distributed.is_initialized():
+            raise InputError("group", "none", "one from torch.distributed.init_process_group, called before")
+        self.optimizer, self._group, self._count = optimizer, group, torch.distributed.get_world_size(group)
+        self._parameters = [p for own in optimizer.param_groups for p in own["params"] if p.requires_grad]
+        x = self._flat()
+        torch.distributed.broadcast(x, group=group, group_src=0)
+        self._assign(x)
+        zeros = x.new_zeros
+        gaps = {name: zeros(len(x) if penalty == "coordinates" else ()) for name in ("gap", "usual_gap")}
+        self._state: dict[str, Any] = {"x": x, "momentum": zeros(len(x)), "pending": zeros(len(x)), **gaps}
+        self._state |= {"steps": 0, "step_size": 0.0}
+        self._sending, self.bytes_sent = None, 0
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:
+        """Those of the inner optimizer."""
+        return self.optimizer.param_groups
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """As the inner optimizer."""
+        self.optimizer.zero_grad(set_to_none)
+
+    def step(self, closure: Any = None) -> Any:
+        """A local step, and after every `local_steps` of them the outer step."""
+        value = self.optimizer.step(closure)
+        self._state["steps"] += 1
+        self._state["step_size"] = float(self.param_groups[0]["lr"]) or self._state["step_size"]
+        if self._state["steps"] == self._method.local_steps:
+            self._end_round()
+        return value
+
+    def finish(self) -> None:
+        """Apply the exchanges that are outstanding. Then all processes have the same parameters."""
+        if self._state["steps"]:
+            self._end_round()
+        self._apply()
+        self._state["pending"].zero_()
+
+    def state_dict(self) -> dict[str, Any]:
+        """The state of this process, with the inner optimizer's. It waits for the exchange that is under way."""
+        self._wait()
+        outer = {name: a.clone() if self._torch.is_tensor(a) else a for name, a in self._state.items()}
+        return {"outer": outer, "inner": self.optimizer.state_dict()}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from a `state_dict`. Load this process's own module after making the `CO2`, which overwrites it."""
+        self._wait()
+        self.optimizer.load_state_dict(state["inner"])
+        x, outer = self._state["x"], state["outer"].items()
+        self._state = {name: a.to(x, copy=True) if self._torch.is_tensor(a) else a for name, a in outer}
+
+    def _end_round(self) -> None:
+        state = self._state
+        change = (state["x"] - self._flat()).div_((state["step_size"] or 1.0) * self._count)
+        self._apply()
+        state["pending"], state["steps"] = change, 0
+        self._sending = self._torch.distributed.all_reduce(change, group=self._group, async_op=True)
+        self.bytes_sent += 2 * change.nbytes * (self._count - 1) // self._count
+
+    def _apply(self) -> None:
+        """The outer step, with the mean of the round before."""
+        self._wait()
+        state, method, where = self._state, self._method, self._torch.where
+        gap, usual = state["gap"], state["usual_gap"]
+        usual = state["usual_gap"] = where(usual > 0, GAP_MEMORY * usual + (1 - GAP_MEMORY) * gap, gap)
+        penalty = method.constant if method.penalty is None else 1 + gap / where(usual > 0, usual, 1)
+        state["momentum"].mul_(method.momentum).add_(state["pending"] / penalty).clamp_(-method.clip, method.clip)
+        move = method.outer_step_size * state["step_size"] * state["momentum"]
+        state["gap"] = move.abs() if method.penalty == "coordinates" else move.norm()
+        self._assign(state["x"].sub_(move))
+
+    def _wait(self) -> None:
+        if self._sending is not None:
+            self._sending.wait()
+            self._sending = None
+
+    def _flat(self) -> Any:
+        flat = self._torch.cat([p.detach().reshape(-1) for p in self._parameters])
+        return flat.to(self._torch.promote_types(flat.dtype, self._torch.float32))
+
+    def _assign(self, x: Any) -> None:
+        for p, piece in zip(self._parameters, x.split([p.numel() for p in self._parameters]), strict=True):
+            p.detach().copy_(piece.view(p.shape))

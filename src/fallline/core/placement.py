@@ -1,0 +1,63 @@
+"""Keep the state of a solver sharded as the parameters are.
+
+The compiler would replicate what does not derive from the parameters, such as the zeros with which Adam starts.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import jax
+import jax.core
+from jax.sharding import AxisType, NamedSharding, PartitionSpec
+from jaxtyping import PyTree
+
+from . import trees
+
+__all__ = ["Shardings", "shardings_of", "with_shardings"]
+
+Shardings = tuple[NamedSharding | None, ...]
+
+
+def shardings_of(x: PyTree) -> Shardings:
+    """For each array of a point its sharding, or None. Nothing unless one is sharded over automatic mesh axes."""
+
+    def of(leaf: Any) -> NamedSharding | None:
+        sharding = None if isinstance(leaf, jax.core.Tracer) else getattr(leaf, "sharding", None)
+        is_automatic = isinstance(sharding, NamedSharding) and set(sharding.mesh.axis_types) == {AxisType.Auto}
+        return sharding if is_automatic else None
+
+    found = tuple(map(of, jax.tree.leaves(x)))
+    return found if any(s is not None and not s.is_fully_replicated for s in found) else ()
+
+
+def with_shardings(state: Any, shardings: Shardings) -> Any:
+    """A state whose parts in the form of its `x` are sharded as that, and whose flat vectors over all its devices.
+
+    Both may have leading axes, such as one of workers.
+    """
+    if not shardings:
+        return state
+    structure, shapes = jax.tree.structure(state.x), [a.shape for a in jax.tree.leaves(state.x)]
+    mesh = next(s.mesh for s in shardings if s is not None and not s.is_fully_replicated)
+    size = trees.flat_size(state.x)
+
+    def is_like_x(node: Any) -> bool:
+        if jax.tree.structure(node) != structure:
+            return False
+        pairs = zip(jax.tree.leaves(node), shapes, strict=True)
+        return all(a.ndim >= len(shape) and a.shape[a.ndim - len(shape) :] == shape for a, shape in pairs)
+
+    def constrained(a: Any, mesh: Any, spec: Any, axes: int) -> Any:
+        leading = [PartitionSpec.UNCONSTRAINED] * (a.ndim - axes)
+        return jax.lax.with_sharding_constraint(a, NamedSharding(mesh, PartitionSpec(*leading, *spec)))
+
+    def place(node: Any) -> Any:
+        if is_like_x(node):
+            both = zip(jax.tree.leaves(node), shardings, shapes, strict=True)
+            leaves = [a if s is None else constrained(a, s.mesh, s.spec, len(shape)) for a, s, shape in both]
+            return jax.tree.unflatten(structure, leaves)
+        is_flat = node.shape[-1:] == (size,) and size % mesh.size == 0
+        return constrained(node, mesh, [mesh.axis_names], 1) if is_flat else node
+
+    return jax.tree.map(place, state, is_leaf=is_like_x)

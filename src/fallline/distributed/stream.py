@@ -1,0 +1,84 @@
+"""`ShardedStream`: rounds on batches that a loader yields."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any, ClassVar
+
+import equinox as eqx
+import jax
+from jax.sharding import Mesh
+from jaxtyping import Array, PyTree
+
+from ..core import model_state
+from ..core.errors import InputError, check_count
+from ..core.problem import Problem
+from ..core.solver import Solver
+from ..core.stream import Stream
+from .co2 import CO2
+from .round import Round
+from .sharded import Sharded, shard
+from .unreliable_network import UnreliableNetwork
+from .workers import Workers
+
+__all__ = ["ShardedStream"]
+
+
+class ShardedStream(Stream):
+    """A `fallline.Stream` for a `Round`, `co2` or `unreliable_network`. Each round divides one batch among the workers.
+
+    **Arguments:**
+    - `loss`: `loss(x, batch) -> losses` of shape `(rows of the batch,)`; `batches`, `prefetch`: as for `Stream`. Every
+      process must read the same batches. Rows that remain after equal shares are dropped.
+    - `workers`: their number; `mesh`: as for `Sharded`.
+    - `batch_size`: the rows of its share that a worker draws for a gradient, in local steps; None for all.
+
+    >>> import fallline as fl, numpy as np
+    >>> stream = fl.distributed.ShardedStream(lambda x, rows: (x[0] - rows) ** 2, [np.arange(8.0)], workers=2)
+    >>> run = fl.minimize(stream, np.zeros(1), fl.distributed.double_squeeze(0.1), steps=100)
+    >>> round(float(run.x[0]), 3)
+    3.5
+    """
+
+    workers: Workers
+    batch_size: int | None = eqx.field(static=True)
+
+    def __init__(
+        self,
+        loss: Callable[..., Any],
+        batches: Iterable[Any],
+        workers: int,
+        batch_size: int | None = None,
+        *,
+        mesh: Mesh | None = None,
+        prefetch: int = 2,
+    ):
+        super().__init__(loss, batches, prefetch=prefetch)
+        check_count("workers", workers, 1)
+        self.workers, self.batch_size = Workers(workers, mesh), batch_size
+
+    def check_solver(self, solver: Solver) -> None:
+        if not isinstance(solver, Round | CO2 | UnreliableNetwork):
+            raise InputError("solver", solver.name, "a Round, co2 or unreliable_network, for a ShardedStream")
+
+    def placed(self, batch: PyTree) -> PyTree:
+        data = shard(batch, self.workers.count)
+        return jax.device_put(data) if self.workers.mesh is None else self.workers.put(data)
+
+    def problem_of(self, data: PyTree) -> Problem:
+        return _OneRound(self.loss, data, self.batch_size, mesh=self.workers.mesh)
+
+
+class _OneRound(Sharded):
+    measures: ClassVar[tuple[str, ...]] = ("value",)
+
+    def advance_statistics(self, x: PyTree, statistics: model_state.Statistics, key: Array | None) -> Any:
+        """The workers' mean running statistics after their shares of this batch."""
+
+        def work(own: PyTree, shared: PyTree) -> Any:
+            return model_state.call_loss(self.loss, self.rebuild, shared[0], own, None, shared[1])[1]
+
+        def stage(data: PyTree, shared: PyTree) -> tuple[None, PyTree]:
+            return None, self.workers.gather(self.workers.each(work, data, shared))
+
+        return model_state.mean_statistics(self.workers.spread(stage)(self.data, (x, statistics))[1], self.weights)

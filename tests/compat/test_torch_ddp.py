@@ -1,0 +1,68 @@
+"""The hooks and CO2 on two Gloo processes, against the simulation. Each run is saved and resumed halfway."""
+
+import functools
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import optax
+import pytest
+from numpy.testing import assert_allclose, assert_array_equal
+
+import fallline as fl
+from fallline import distributed as fd
+from fallline.compat import ddp
+
+torch = pytest.importorskip("torch")
+pytestmark = pytest.mark.slow
+
+DRAW = np.random.default_rng(0)
+ROWS, START = DRAW.normal(size=(2, 16, 38)).astype(np.float32), DRAW.normal(size=37).astype(np.float32)
+PROBLEM = fd.Sharded(lambda x, rows: (rows[:, :-1] @ x - rows[:, -1]) ** 2, ROWS)
+SLICED = {"blocks": 2, "exchange": "sliced"}
+# The simulation, and the words of a step: payloads, and one more with each that says whether all was finite.
+HOOKS = {
+    "vote": (lambda: fd.sign_sgd_majority_vote(0.01, **SLICED), 2 * (1 + 1)),
+    "top": (lambda: fd.topk_sparsified(0.01, density=0.1), 2 * 4 + 1),
+    "squeeze": (lambda: fd.double_squeeze(0.01, **SLICED), 2 * (2 + 1)),
+}
+
+
+@pytest.fixture(scope="module")
+def ends(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("ddp")
+    np.savez(folder / "given.npz", rows=ROWS, start=START)
+    command = [sys.executable, Path(__file__).with_name("scripts") / "ddp_process.py", folder]
+    loopback = os.environ | {"GLOO_SOCKET_IFNAME": "lo0" if sys.platform == "darwin" else "lo"}
+    processes = [subprocess.Popen([*command, rank], env=loopback) for rank in "01"]
+    try:
+        assert [process.wait(400) for process in processes] == [0, 0]
+    finally:
+        for process in processes:
+            process.kill()
+            process.wait()
+    first, second = (dict(np.load(folder / f"{rank}.npz")) for rank in "01")
+    for name in first:
+        assert_array_equal(first[name], second[name])
+    return first
+
+
+@pytest.mark.parametrize("name", HOOKS)
+def test_a_hook_takes_the_steps_of_its_simulation(name, ends):
+    solver, words = HOOKS[name]
+    assert_allclose(ends[name], fl.minimize(PROBLEM, START, solver(), steps=10).x, atol=1e-5)
+    assert ends[f"{name} bytes"] == 4 * words
+
+
+def test_co2_takes_the_steps_of_its_simulation(ends):
+    solver = fd.co2(0.01, local_steps=3, optimizer=functools.partial(optax.sgd, momentum=0.5), clip=2.0)
+    assert_allclose(ends["co2"], solver.drained(PROBLEM, fl.minimize(PROBLEM, START, solver, steps=4).state), atol=1e-5)
+
+
+def test_what_is_not_distributed_is_refused():
+    with pytest.raises(fl.InputError, match="model: got Linear"):
+        ddp.top_k(module := torch.nn.Linear(2, 2))
+    with pytest.raises(fl.InputError, match="init_process_group"):
+        ddp.CO2(torch.optim.SGD(module.parameters()))
