@@ -126,3 +126,41 @@ def test_three_rounds_are_the_simulation_and_the_run_outlives_a_node(machines, t
     assert "step limit at step 4" in result and "left out for sending NaN or nothing: client 1 (1 time)" in result
     assert not np.allclose(np.load(tmp_path / "4.npy"), simulated.x)
     assert any((tmp_path / "cache").iterdir())
+
+
+@pytest.mark.release
+def test_a_node_and_then_the_server_restart_and_the_run_ends_as_an_unbroken_one(machines, tmp_path, x32):
+    app, (link, *ports) = shutil.copytree(EXAMPLE, tmp_path / "app"), free_ports(3)
+    text = APP.format(folder=str(tmp_path)).replace("rounds=4", 'checkpoint=folder / "kept", rounds=3')
+    text = text.replace("number == 3", "number < 3").replace('"killed"', 'f"go {number}"')
+    (app / "watches.py").write_text(text.replace('"waiting"', 'f"waiting {number}"'))
+    (tmp_path / "user").mkdir()
+    (tmp_path / "user" / "config.toml").write_text(f'[superlink.here]\naddress = "127.0.0.1:{link}"\ninsecure = true\n')
+    here = "--insecure", "--host", "127.0.0.1", "--port"
+
+    def start_node(i):
+        own = "--superlink", f"127.0.0.1:{link}", "--node-config", f"partition-id={i}"
+        machines.start(f"node{i}", "flower-supernode", *here, ports[i], *own)
+
+    def start_all():
+        machines.start("link", "flower-superlink", *here, link, "--disable-runtime-dependency-installation")
+        machines.wait(lambda: is_open(link), 120)
+        for i in range(2):
+            start_node(i)
+        machines.start("user", "flwr", "run", app, "here", "--stream")
+
+    start_all()
+    machines.text("waiting 1")
+    machines.kill("node1")
+    start_node(1)
+    machines.wait(lambda: "SuperNode ID" in (tmp_path / "node1.log").read_text(), 120)
+    (tmp_path / "go 1").touch()
+    machines.wait((tmp_path / "waiting 2").exists)
+    machines.kill()
+    start_all()
+
+    result = machines.text("result")
+    assert "step limit at step 3" in result and "left out" not in result and "lost" not in result
+    exec(text.partition("apps =")[0], given := {})
+    simulated = train(given["loss"], given["start"], given["clients"], given["method"], rounds=3, key=0)
+    np.testing.assert_allclose(np.load(tmp_path / "3.npy"), simulated.x, atol=1e-5)

@@ -70,8 +70,27 @@ class Stateful:
         self.taken = int(state[0][0][0])
 
 
+class Resumable:
+    """As an iterator of Grain."""
+
+    taken = 0
+
+    def __iter__(self):
+        return self
+
+    def __next__(self):
+        self.taken += 1
+        return BATCHES[(self.taken - 1) % 3]
+
+    def get_state(self):
+        return bytes([self.taken])
+
+    def set_state(self, state):
+        (self.taken,) = state
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("loader", [lambda: BATCHES, Stateful])
+@pytest.mark.parametrize("loader", [lambda: BATCHES, Stateful, Resumable])
 def test_a_resumed_run_continues_at_its_position(loader, tmp_path):
     run(loader(), 4, checkpoint=tmp_path)
     assert_allclose(run(loader(), 9, checkpoint=tmp_path).x, by_hand(9)[-1])

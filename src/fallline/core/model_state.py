@@ -30,6 +30,7 @@ from jaxtyping import Array, PyTree
 
 from . import inputs, trees
 from .errors import InputError
+from .problem import FiniteSum
 
 __all__ = [
     "Buffers",
@@ -38,6 +39,7 @@ __all__ = [
     "draws",
     "estimate_statistics",
     "has_statistics",
+    "may_train",
     "mean_statistics",
     "split",
     "statistics_of",
@@ -68,7 +70,7 @@ class Rebuild(eqx.Module):
 
 
 def split(x0: PyTree, *, training: bool = True) -> tuple[PyTree, Callable[[PyTree], PyTree]]:
-    """`inputs.split`, where statistics are no parameters, and by default a model may be in training mode."""
+    """`inputs.split`, where a model may be in `training` mode, and its statistics are then no parameters."""
     if inputs.is_nnx_module(x0):
         x, rebuild = inputs.split(x0, training=training)
         modules = [module for _, module in _nnx().iter_modules(x0)]
@@ -76,15 +78,21 @@ def split(x0: PyTree, *, training: bool = True) -> tuple[PyTree, Callable[[PyTre
         is_normalized = any(getattr(module, "use_running_average", None) is False for module in modules)
     else:
         states, others = eqx.partition(x0, _is_state, is_leaf=_is_state)
-        is_random, is_normalized = False, training and bool(jax.tree.leaves(states))
-        x, rebuild = inputs.split(others if jax.tree.leaves(states) else x0)
-        if jax.tree.leaves(states):
+        has_states = training and bool(jax.tree.leaves(states))
+        is_random, is_normalized = False, has_states and not _is_frozen(x0)
+        x, rebuild = inputs.split(others if has_states else x0)
+        if has_states:
             rebuild = jax.tree_util.Partial(_with_states, states, rebuild)
         elif not isinstance(rebuild, jax.tree_util.Partial):
             return x, rebuild
     arrays, rest = eqx.partition(rebuild, eqx.is_array)
     leaves, structure = jax.tree.flatten(rest)
     return x, Rebuild(arrays, (tuple(leaves), structure), is_random, is_normalized)
+
+
+def may_train(problem: Any) -> bool:
+    """Whether a problem takes a model in training mode."""
+    return type(problem) is FiniteSum or "workers" in getattr(problem, "oracles", ())
 
 
 def draws(loss: Callable[..., Any], rebuild: Any) -> bool:
@@ -214,6 +222,12 @@ def _with_states(states: PyTree, rebuild: Callable[[PyTree], PyTree], x: PyTree)
 
 def _is_state(node: Any) -> bool:
     return isinstance(node, eqx.nn.State | Buffers)
+
+
+def _is_frozen(model: PyTree) -> bool:
+    """Whether a model has batch normalization of Equinox, all of it in inference mode."""
+    nodes = jax.tree.leaves(model, is_leaf=lambda node: isinstance(node, eqx.nn.BatchNorm))
+    return {node.inference for node in nodes if isinstance(node, eqx.nn.BatchNorm)} == {True}
 
 
 def _is_dropout(node: Any) -> bool:

@@ -59,8 +59,7 @@ def prepare_problem(
         if not needs or args or has_aux or constraints is not None:
             raise InputError("problem", problem.label, "a solver with a stream, and no args, has_aux or constraints")
         return Prepared(problem, *model_state.split(x0), problem)
-    has_workers = "workers" in getattr(problem, "oracles", ())
-    training = bool(needs) and constraints is None and (type(problem) is FiniteSum or has_workers)
+    training = bool(needs) and constraints is None and model_state.may_train(problem)
     x, rebuild = model_state.split(x0, training=training)
     if training and isinstance(problem, FiniteSum):
         is_network = model_state.draws(problem.loss, rebuild) or model_state.has_statistics(rebuild)

@@ -34,12 +34,14 @@ class Stream(Problem):
       exhausted; an iterator ends the run instead. Each new shape of a batch compiles the step once more.
     - `prefetch`: the number of batches that a background thread prepares.
 
+    ```pycon
     >>> import fallline as fl, numpy as np, optax
     >>> batches = (np.full(8, 3.0, np.float32) for _ in range(100))
     >>> stream = fl.Stream(lambda x, rows: (x - rows) ** 2, batches)
     >>> run = fl.minimize(stream, 0.0, fl.optimizer(optax.sgd, learning_rate=0.1), steps=100, key=0)
     >>> round(float(run.x), 3)
     3.0
+    ```
     """
 
     oracles: ClassVar[frozenset[str]] = frozenset()
@@ -54,6 +56,8 @@ class Stream(Problem):
         is_iterable = isinstance(batches, Iterable) or hasattr(batches, "__getitem__")
         if not is_iterable or isinstance(batches, str | Mapping | np.ndarray | jax.Array):
             raise InputError("batches", type(batches).__name__, "an iterable of batches; for arrays use FiniteSum")
+        if isinstance(batches, list | tuple) and not batches:
+            raise InputError("batches", "none", "an iterable with at least one batch")
         check_count("prefetch", prefetch, 0)
         self.loss, self.source, self.prefetch = loss, lambda: batches, int(prefetch)
 

@@ -130,7 +130,8 @@ def sweep(
     for row in rows:
         row.check(first.problem, first.x)
     solver = _stacked([with_array_numbers(row, first.dtype) for row in rows], len(seeds), "solvers")
-    xs = _stacked([model_state.split(start)[0] for start in starts], 1, "x0")
+    is_training = model_state.may_train(problem)
+    xs = _stacked([model_state.split(start, training=is_training)[0] for start in starts], 1, "x0")
     xs = jax.tree.map(lambda a: jnp.concatenate([a] * len(rows)), xs)
     lanes_keys = None if first.settings.key is None else jnp.stack(seeds * len(rows))
     settings = dataclasses.replace(first.settings, key=lanes_keys)

@@ -33,11 +33,13 @@ class ShardedStream(Stream):
     - `workers`: their number; `mesh`: as for `Sharded`.
     - `batch_size`: the rows of its share that a worker draws for a gradient, in local steps; None for all.
 
+    ```pycon
     >>> import fallline as fl, numpy as np
     >>> stream = fl.distributed.ShardedStream(lambda x, rows: (x[0] - rows) ** 2, [np.arange(8.0)], workers=2)
     >>> run = fl.minimize(stream, np.zeros(1), fl.distributed.double_squeeze(0.1), steps=100)
     >>> round(float(run.x[0]), 3)
     3.5
+    ```
     """
 
     workers: Workers
@@ -55,6 +57,7 @@ class ShardedStream(Stream):
     ):
         super().__init__(loss, batches, prefetch=prefetch)
         check_count("workers", workers, 1)
+        check_count("batch_size", 1 if batch_size is None else batch_size, 1)
         self.workers, self.batch_size = Workers(workers, mesh), batch_size
 
     def check_solver(self, solver: Solver) -> None:

@@ -18,6 +18,7 @@ CALLS = {
     fl.Ending: None,
     fl.FalllineError: None,
     fl.FiniteSum: {"loss": rowwise, "data": ROWS},
+    fl.Stream: {"loss": rowwise, "batches": [ROWS]},
     fl.InputError: None,
     fl.Monitor: {"loss": bowl},
     fl.Objective: {"fn": bowl},

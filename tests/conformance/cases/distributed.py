@@ -29,6 +29,7 @@ CALLS = {
     },
     fd.SaddlePoint: {"byzantine": 1, "saddle": X, "escape": X},
     fd.Sharded: {"loss": rowwise, "data": SHARDS},
+    fd.ShardedStream: {"loss": rowwise, "batches": [ROWS], "workers": 2},
     fd.SignFlip: {"byzantine": 1},
     fd.Split: {"codec": fd.TopK(1), "sizes": (2, 3)},
     fd.StaleReads: {"most": 2},
