@@ -119,6 +119,7 @@ def test_a_private_round_is_not_asked_twice(grid, tmp_path):
     assert again.exchanges == 4 and "ε = 3 " in str(fit) and "covers all that leaves a client" in str(fit)
 
 
+@pytest.mark.release
 def test_ferret_sends_seeds_and_coefficients_down_and_a_restarted_node_catches_up(grid):
     def wide(x, rows):
         return loss(x.reshape(2, -1).mean(1), rows)

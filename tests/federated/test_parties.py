@@ -38,7 +38,7 @@ def loss(x, batch):
 
 
 def agreement(method, start=START, key=0):
-    return Agreement(method, loss, start, 2, 4, 0.2, None, key)
+    return Agreement(method, loss, start, 2, 4, 0.2, None, key, evaluate=True)
 
 
 def run(agreements, on_the_way=lambda node, asked, reply: reply):
@@ -63,7 +63,7 @@ def run(agreements, on_the_way=lambda node, asked, reply: reply):
 @pytest.mark.parametrize("name", METHODS)
 def test_every_method_with_a_server_ends_where_its_simulation_does(name, x64):
     real, models, _ = run([agreement(METHODS[name]())] * 3)
-    simulated = ff.train(loss, START, CLIENTS, METHODS[name](), rounds=2, batch_size=4)
+    simulated = ff.train(loss, START, CLIENTS, METHODS[name](), rounds=2, batch_size=4, key=0, evaluate=True)
     found, expected = ((f.common, f.losses, f.state.server, f.state.bytes_up, f.state.calls) for f in (real, simulated))
     jax.tree.map(lambda a, b: assert_allclose(a, b, atol=1e-7), (found, models[2]), (expected, simulated.model(2)))
 
