@@ -61,7 +61,7 @@ class _Stages(eqx.Module):
         return jnp.column_stack([words, jnp.isfinite(blocks).all(axis=1)]), memory
 
     @eqx.filter_jit
-    def serve(self, words: Array, memory: Any, inside: Array, key: Array) -> tuple[Array, Any]:
+    def serve(self, words: Any, memory: Any, inside: Any, key: Array) -> tuple[Array, Any]:
         """The aggregate of one block, encoded if there is a downlink. Only its first entries are `inside` the model."""
         payloads = jax.vmap(lambda row: self._payload(self.uplink, row))(words)
         is_inside = jnp.arange(self.piece) < inside
@@ -72,7 +72,7 @@ class _Stages(eqx.Module):
         return jnp.append(sent, words[:, -1].min()), None if memory is None else jnp.where(is_inside, memory, 0)
 
     @eqx.filter_jit
-    def receive(self, words: Array) -> Array:
+    def receive(self, words: Any) -> Array:
         assert (link := self.downlink) is not None
         return jax.vmap(lambda row: link.decode(self._payload(link, row), self.piece))(words).ravel()
 

@@ -34,7 +34,7 @@ class BatchReader:
         self._iterator, self._count = iter(batches), 0
         self._thread, self._queue = ThreadPoolExecutor(1), collections.deque[Future[Any]]()
         self.position: Any = None
-        self._first = self._read()
+        self._first: Any = self._read()
         if self._first[0] is _END:
             raise InputError("batches", "none", "an iterable with at least one batch")
         self.first = self._first[0]

@@ -7,7 +7,7 @@ import secrets
 from pathlib import Path
 
 import jax
-import numpy as np
+import jax.numpy as jnp
 from jaxtyping import Array
 
 from .checkpoint import Checkpoint
@@ -46,4 +46,4 @@ def secret_key(checkpoint: Checkpoint | str | Path | None = None) -> Array:
             raise InputError("checkpoint", path, f"a file for the run's key ({error.strerror})") from None
         if len(data) != _BYTES:
             raise InputError("checkpoint", f"{path} of {len(data)} bytes", f"the {_BYTES} bytes of the run's key")
-    return jax.random.wrap_key_data(np.frombuffer(data, np.uint32), impl="threefry2x32")
+    return jax.random.wrap_key_data(jnp.frombuffer(data, jnp.uint32), impl="threefry2x32")

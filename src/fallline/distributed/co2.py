@@ -246,7 +246,7 @@ def co2_overlapped(
             return jax.block_until_ready(_exchange(problem, pending))
 
     shardings, hosts, keeper = shardings_of(setup.x), Hosts((problem, setup.x)), None
-    state = eqx.filter_jit(lambda *given: with_shardings(begin(*given), shardings))(solver, problem, setup.x, None)
+    state = _begun(solver, problem, setup.x, shardings)
     if checkpoint is not None:
         keeper = Keeper(checkpoint := Checkpoint.of(checkpoint), {**identify(setup), "kind": "co2_overlapped"})
         state = _resumed(checkpoint, keeper.about, state, setup.steps)
@@ -262,6 +262,11 @@ def co2_overlapped(
                 keeper.save(t, state, write=hosts.is_primary)
     statistics = problem.statistics(state.x) if model_state.has_statistics(setup.rebuild) else None
     return model_state.with_statistics(setup.rebuild(state.x), statistics)
+
+
+@eqx.filter_jit
+def _begun(solver: CO2, problem: Sharded, x: PyTree, shardings: Any) -> CO2State:
+    return with_shardings(begin(solver, problem, x, None), shardings)
 
 
 @eqx.filter_jit

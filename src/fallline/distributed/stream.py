@@ -69,11 +69,14 @@ class ShardedStream(Stream):
         return jax.device_put(data) if self.workers.mesh is None else self.workers.put(data)
 
     def problem_of(self, data: PyTree) -> Problem:
-        return _OneRound(self.loss, data, self.batch_size, mesh=self.workers.mesh)
+        return _OneRound(self.loss, data, self.batch_size, self.workers.mesh)
 
 
 class _OneRound(Sharded):
     measures: ClassVar[tuple[str, ...]] = ("value",)
+
+    def __init__(self, loss: Callable[..., Any], data: PyTree, batch_size: int | None, mesh: Mesh | None):
+        super().__init__(loss, data, batch_size, mesh=mesh)
 
     def advance_statistics(self, x: PyTree, statistics: model_state.Statistics, key: Array | None) -> Any:
         """The workers' mean running statistics after their shares of this batch."""

@@ -83,7 +83,8 @@ class Server:
         self.sizes = [size for _, size in self.roster.seats]
         self.party = Party(agreed, zeros_in(self.roster.table["form"]), self.sizes)
         self.state = _begin(self.party.method, self.party.problem, agreed.x, self.party.key)
-        self.run, self.taken, self.before = secrets.token_hex(8), [0] * len(self.sizes), [None] * len(self.sizes)
+        self.run, self.taken = secrets.token_hex(8), [0] * len(self.sizes)
+        self.before: list[float | None] = [None] * len(self.sizes)
         if about is not None:
             self.state = restore(arrays, self.state)
             self.run, self.taken, self.before = about["run"], about["taken"], about["before"]
@@ -229,7 +230,7 @@ class Server:
         if not found:
             self.doubts.append("no node has sent running statistics: the model has those of the start")
             return like
-        return mean_statistics([np.stack(parts) for parts in zip(*found.values(), strict=True)], weights[list(found)])
+        return mean_statistics([jnp.stack(parts) for parts in zip(*found.values(), strict=True)], weights[list(found)])
 
     def _result(self, ending: Ending, cause: str) -> Trained:
         agreed, method = self.agreed, self.party.method

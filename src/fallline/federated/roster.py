@@ -46,7 +46,8 @@ class Roster:
             self.table = {"columns": max(named, key=named.count, default=None)}
             said = {node: words for node, words in said.items() if self._has_the_columns(node, words)}
             order = sorted(said, key=lambda node: (said[node].get("place") or 0, node))
-            self.nodes, self.seats = list(order), [_seat(said[node]) for node in order]
+            self.nodes = [*order]
+            self.seats = [_seat(said[node]) for node in order]
             self.table["form"] = said[order[0]]["form"] if order else None
         if all(node is None for node in self.nodes):
             raise RunError("; ".join(("no node takes part", *self.refusals)))

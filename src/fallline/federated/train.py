@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections.abc import Callable, Sequence
-from typing import Any, Unpack
+from typing import Any, Unpack, cast
 
 import equinox as eqx
 import jax
@@ -99,7 +99,7 @@ def train(
         inputs.check_finite("clients", as_clients(clients))
         inputs.check_finite("held_out", testing)
     cleaned = [own if ok else jax.tree.map(np.zeros_like, own) for own, ok in zip(training, is_sound, strict=True)]
-    kind = Clients if is_evaluated else SealedClients
+    kind = cast(Any, Clients if is_evaluated else SealedClients)
     problem: Any = kind(loss, cleaned, batch_size, weights * is_sound).of_arrays(x, rebuild)
     guard("loss", problem.label, lambda: jax.eval_shape(problem.losses, x, cleaned[0]))
     if isinstance(loss, LinearLoss):
