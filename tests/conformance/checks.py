@@ -233,12 +233,15 @@ def keys_are_honoured(case: Case) -> None:
             raise Failure("a solver that is not `random` depends on the key")
         return
     try:
-        minimize(problem, x, solver, **options)
+        without = minimize(problem, x, solver, **options)
     except InputError as error:
         if not str(error).startswith("key:"):
             raise Failure(f"without a key the error must name it, not: {error}") from None
     else:
-        raise Failure("a random solver ran without a key: say `random = True`")
+        if not solver.is_private:
+            raise Failure("a random solver ran without a key: say `random = True`")
+        if same(without.x, minimize(problem, x, solver, **options).x):
+            raise Failure("a private solver without a key must draw a secret one")
     first, again, other = (minimize(problem, x, solver, **options, key=seed) for seed in (0, 0, 1))
     if not same(first.x, again.x):
         raise Failure("the same key gave two results")
