@@ -1,8 +1,8 @@
 """A fixed random 100 of the CUTEst problems with bounds or inequalities and at most 5,000 variables, beside IPOPT.
 
-Needs `casadi` and `pip install --no-deps sif2jax`. Both solvers have their defaults, the same sparse derivatives, and a
-minute of CPU time. A problem is solved where its solver says so and no constraint is violated by more than 1e-4. Each
-runs in a process of its own; names of problems may be given as arguments.
+Needs `casadi` and `pip install --no-deps sif2jax`. Both solvers have their defaults, the same sparse derivatives, and
+30 CPU seconds. A problem is solved where its solver says so and no constraint is violated by more than 1e-4. Each runs
+in a process of its own; names of problems may be given as arguments.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ import numpy as np
 from benchmarks.solvers.cutest_problems import constrained_names, named
 from benchmarks.timing import report
 
-COUNT, MOST_VARIABLES, SECONDS = 100, 5000, 60
+COUNT, MOST_VARIABLES, SECONDS = 100, 5000, 30
+STATING = 8  # seconds; a problem that takes longer to build is left out
 
 
 def statement(name):
@@ -129,8 +130,9 @@ SOLVERS = {"fallline": with_fallline, "IPOPT": with_ipopt}
 
 def work(who, name):
     """Print how one solver ends on one problem."""
-    resource.setrlimit(resource.RLIMIT_CPU, (SECONDS, SECONDS))
+    resource.setrlimit(resource.RLIMIT_CPU, (STATING, STATING + SECONDS))
     given = statement(name)
+    resource.setrlimit(resource.RLIMIT_CPU, (STATING + SECONDS, STATING + SECONDS))
     print(json.dumps(given and {"variables": len(given["x0"]), "status": "time limit", "solved": False}), flush=True)
     if given is not None:
         began = time.process_time()

@@ -138,3 +138,11 @@ def test_isotonic_regression_with_a_sparse_matrix_of_constraints():
 def test_a_problem_too_large_for_memory_is_refused_with_the_figure():
     with pytest.raises(fl.InputError, match=r"x0: got 300000 variables with dense derivatives .* takes [\d.]+ TB"):
         fl.minimize(lambda x: jnp.cosh(x.mean()), np.ones(300_000), constraints=lambda x: x[0] - 1)
+
+
+def test_a_start_beyond_its_bounds_is_moved_to_them():
+    def solve(start):
+        return fl.minimize(lambda x: jnp.sum(x - 2 * jnp.log(x)), start, lower=0.5, upper=4).x
+
+    for found in (solve([-1.0, 9.0]), jax.jit(solve)(jnp.array([-1.0, 9.0]))):
+        np.testing.assert_allclose(found, 2, rtol=1e-4)

@@ -12,10 +12,11 @@ from jaxtyping import Array, PyTree
 
 from ..core import inputs, trees
 from ..core.errors import InputError, is_traced
+from ..core.host_functions import Form
 from ..core.problem import Errors, Problem
 from .newton_step import first_order
 
-__all__ = ["Box", "flat_bounds", "held_at_start"]
+__all__ = ["Box", "check_inside", "flat_bounds", "held_at_start", "moved_inside"]
 
 
 def flat_bounds(lower: PyTree, upper: PyTree, x: PyTree) -> tuple[Any, Any]:
@@ -24,25 +25,35 @@ def flat_bounds(lower: PyTree, upper: PyTree, x: PyTree) -> tuple[Any, Any]:
     **Arguments:** `lower`, `upper` — a number for all coordinates, or a pytree like `x`, in which leaves may be missing
     or None; a leaf's bound is a number or an array that broadcasts to its shape.
 
-    **Raises:** `InputError` for bounds that cross, that exclude `x`, or that have another form.
+    **Raises:** `InputError` for bounds that cross, or that have another form.
     """
     if lower is None and upper is None:
         return None, None
     low, high = _flat("lower", lower, x, -np.inf), _flat("upper", upper, x, np.inf)
-    if not is_traced((low, high, x)):
-        start = np.asarray(trees.flatten(x))
-        for wrong, name, expected in (
-            (low > high, "lower", "at most the upper bound"),
-            (start < low, "x0", "a start within the bounds"),
-            (start > high, "x0", "a start within the bounds"),
-        ):
-            if wrong.any():
-                i = int(np.argmax(wrong))
-                got = (
-                    f"{(low if name == 'lower' else start)[i]:g} at coordinate {i}, with bounds {low[i]:g}, {high[i]:g}"
-                )
-                raise InputError(name, got, expected)
+    if not is_traced((low, high)) and np.any(low > high):
+        i = int(np.argmax(low > high))
+        raise InputError("lower", f"{low[i]:g} at coordinate {i}", f"at most the upper bound, {high[i]:g}")
     return low, high
+
+
+def check_inside(x: PyTree, lower: Any, upper: Any) -> None:
+    """Refuse a point beyond flat bounds."""
+    if lower is not None and not is_traced((lower, upper, x)):
+        point = np.asarray(trees.flatten(x))
+        if np.any(beyond := (point < lower) | (point > upper)):
+            i = int(np.argmax(beyond))
+            got = f"{point[i]:g} at coordinate {i}, with bounds {lower[i]:g}, {upper[i]:g}"
+            raise InputError("x", got, "a point within the bounds")
+
+
+def moved_inside(x: PyTree, lower: Any, upper: Any) -> PyTree:
+    """The nearest point within flat bounds."""
+    if lower is None:
+        return x
+    if is_traced((lower, upper, x)):
+        return trees.unflatten(jnp.clip(trees.flatten(x), lower, upper), x)
+    form = Form(x)
+    return form.unflatten(np.clip(form.flatten(x), lower, upper), keeps_dtypes=True)
 
 
 def held_at_start(fixed: PyTree, x: PyTree, lower: Any, upper: Any) -> tuple[Any, Any]:

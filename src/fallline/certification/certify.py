@@ -46,7 +46,7 @@ from ..core.problem import Problem
 from ..core.progress import Bar, check_progress, interruptible
 from ..core.residuals import Residuals
 from ..core.setup import check_key
-from .bounds import Box, flat_bounds
+from .bounds import Box, check_inside, flat_bounds
 from .constraint_manifold import Surface
 from .examination import Examination, Finding, Settings, Subject
 from .large_models import first_test, is_large, precision_of, problem_of_module, slope_of, slope_of_module
@@ -168,7 +168,9 @@ def certify(
             with host_errors():
                 if early := first_test(slope_of(prepared), x, tolerance, seconds, clock):
                     return early
-        found = certified(prepared, *flat_bounds(lower, upper, prepared.x), limits, clock)
+        bounds = flat_bounds(lower, upper, prepared.x)
+        check_inside(prepared.x, *bounds)
+        found = certified(prepared, *bounds, limits, clock)
     return dataclasses.replace(found.certificate, x=x)
 
 

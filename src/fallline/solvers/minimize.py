@@ -71,7 +71,7 @@ def minimize(
       run. The default solver computes in float64 from Python's numbers and NumPy's float64, whatever JAX is set to.
     - `solver`: another method, such as `optimizer(optax.adam, learning_rate=1e-2)`. Its result is not certified.
     - `lower`, `upper`: bounds: a number for all coordinates, or a pytree like `x0`, in which leaves may be missing.
-      Only the default solver takes them, and `fixed` and `starts`.
+      A start beyond them is moved to them. Only the default solver takes them, and `fixed` and `starts`.
     - `constraints`: a function `c(x, *args)` whose results should all be 0; or SciPy's `LinearConstraint` or
       `NonlinearConstraint`; or a list of these. An interior-point method solves such problems.
     - `fixed`: what stays as it is in `x0`: flags in a pytree like `x0`, such as `{"c": True}`.
@@ -172,7 +172,8 @@ def _differentiable(
             raise InputError(place, "keep_feasible=True", "False inside jit, vmap and derivatives")
     with full_precision():
         prepared = statement.traced()
-        return CompiledSolver(prepared, *statement.bounds(prepared.x), steps, options).differentiable(checkpoint)
+        x, lower, upper = statement.bounded(prepared.x)
+        return CompiledSolver(prepared.at(x), lower, upper, steps, options).differentiable(checkpoint)
 
 
 def _timed(found: Solution, clock: float) -> Solution:

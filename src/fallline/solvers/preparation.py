@@ -12,7 +12,7 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
-from ..certification.bounds import flat_bounds, held_at_start
+from ..certification.bounds import flat_bounds, held_at_start, moved_inside
 from ..certification.certify import full_precision
 from ..core import inputs
 from ..core.constrained import Constrained
@@ -41,9 +41,11 @@ class Statement:
     upper: PyTree = None
     fixed: PyTree = None
 
-    def bounds(self, x: PyTree) -> tuple[Any, Any]:
-        """The flat bounds for the start as arrays, or both None."""
-        return held_at_start(self.fixed, x, *flat_bounds(self.lower, self.upper, x))
+    def bounded(self, x: PyTree) -> tuple[PyTree, Any, Any]:
+        """The start as arrays, moved to its bounds if it is beyond them; and the flat bounds, or both None."""
+        lower, upper = flat_bounds(self.lower, self.upper, x)
+        x = moved_inside(x, lower, upper)
+        return x, *held_at_start(self.fixed, x, lower, upper)
 
     def traced(self) -> Prepared:
         """The problem for JAX."""
@@ -65,7 +67,7 @@ class Statement:
         elif (args and not listed(constraints)) or (self.has_aux and not getattr(problem, "has_aux", False)):
             self.traced()  # raises the error
         x, rebuild = inputs.split(inputs.without_integers(self.x0))
-        lower, upper = self.bounds(x)
+        x, lower, upper = self.bounded(x)
         infinite = np.full(sum(a.size * (1 + np.iscomplexobj(a)) for a in jax.tree.leaves(x)), np.inf)
         bounds = (-infinite, infinite) if lower is None else (np.asarray(a, np.float64) for a in (lower, upper))
         found = host_problem(problem, x, rebuild, *bounds)
