@@ -53,10 +53,14 @@ class Coloring:
 
     @staticmethod
     def of_jacobian(pattern: Matrix, *, by_columns: bool = False) -> Coloring:
-        """The coloring of the columns, or of the rows if those need fewer colors and that is allowed."""
+        """The coloring of the columns, or of the rows if a row has more entries than any column and that is allowed.
+
+        Only one is tried: beside a dense column, coloring the rows takes time quadratic in their number.
+        """
         import asdex
 
-        mode = "fwd" if by_columns else None
+        in_column, in_row = ((pattern != 0).sum(axis=axis).max() for axis in (0, 1))
+        mode = "fwd" if by_columns or in_row <= in_column else "rev"
         return Coloring(pattern, lambda found: asdex.jacobian_coloring_from_sparsity(found, mode=mode))
 
     @staticmethod
