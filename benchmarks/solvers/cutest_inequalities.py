@@ -1,8 +1,8 @@
 """A fixed random 100 of the CUTEst problems with bounds or inequalities and at most 5,000 variables, beside IPOPT.
 
-Needs `casadi` and `pip install --no-deps sif2jax`. Both solvers have their defaults, the same sparse derivatives, and
-30 CPU seconds. A problem is solved where its solver says so and no constraint is violated by more than 1e-4. Each runs
-in a process of its own; names of problems may be given as arguments.
+Needs `casadi` and `pip install --no-deps sif2jax`. Both solvers have their defaults, the same compiled sparse
+derivatives, and 20 CPU seconds. A problem is solved where its solver says so and no constraint is violated by more than
+1e-4. One whose derivatives JAX does not compile in that time is left out. Names of problems may be given as arguments.
 """
 
 from __future__ import annotations
@@ -18,8 +18,7 @@ import numpy as np
 from benchmarks.solvers.cutest_problems import constrained_names, named
 from benchmarks.timing import report
 
-COUNT, MOST_VARIABLES, SECONDS = 100, 5000, 30
-STATING = 8  # seconds; a problem that takes longer to build is left out
+COUNT, MOST_VARIABLES, SECONDS = 100, 5000, 20
 
 
 def statement(name):
@@ -128,52 +127,84 @@ def with_ipopt(given):
 SOLVERS = {"fallline": with_fallline, "IPOPT": with_ipopt}
 
 
-def work(who, name):
-    """Print how one solver ends on one problem."""
-    resource.setrlimit(resource.RLIMIT_CPU, (STATING, STATING + SECONDS))
-    given = statement(name)
-    resource.setrlimit(resource.RLIMIT_CPU, (STATING + SECONDS, STATING + SECONDS))
-    print(json.dumps(given and {"variables": len(given["x0"]), "status": "time limit", "solved": False}), flush=True)
-    if given is not None:
+def ending(who, given):
+    """How one solver ends."""
+    x, success, status = SOLVERS[who](given)
+    violation, rows = 0.0, given.get("constraints")
+    if rows is not None:
+        violation = float(np.max(np.abs((c := np.asarray(rows.fun(x))) - np.clip(c, rows.lb, rows.ub))))
+    status = f"{status}, violation {violation:.0e}" if success and violation > 1e-4 else status
+    return {"status": status, "solved": success and violation <= 1e-4, "value": float(given["problem"](x))}
+
+
+def compiled(name):
+    """The statement of a problem, whose derivatives are then compiled."""
+    from fallline.solvers.preparation import Statement
+
+    if given := statement(name):
+        host = Statement(**given).on_host()
+        x = host.inside(given["x0"])
+        for function in host.functions:
+            function.jacobian(x)
+            function.products(x, np.ones(len(function.values(x))))(np.ones(len(x)))
+    return given
+
+
+def work():
+    """Answer each line, a problem and a solver or "compile". The system ends this process at the time limit."""
+    known = None, None
+    for name, who in map(str.split, sys.stdin):
         began = time.process_time()
-        x, success, status = SOLVERS[who](given)
-        seconds, violation, rows = time.process_time() - began, 0.0, given.get("constraints")
-        if rows is not None:
-            violation = float(np.max(np.abs((c := np.asarray(rows.fun(x))) - np.clip(c, rows.lb, rows.ub))))
-        status = f"{status}, violation {violation:.0e}" if success and violation > 1e-4 else status
-        found = {"variables": len(x), "status": status, "solved": success and violation <= 1e-4, "seconds": seconds}
-        print(json.dumps(found | {"value": float(given["problem"](x))}))
+        resource.setrlimit(resource.RLIMIT_CPU, (int(began) + SECONDS + 1, resource.RLIM_INFINITY))
+        if known[0] != name:
+            known = name, compiled(name)
+            resource.setrlimit(resource.RLIMIT_CPU, (int(time.process_time()) + SECONDS + 1, resource.RLIM_INFINITY))
+        found = ending(who, known[1]) if who in SOLVERS else known[1] and len(known[1]["x0"])
+        print(json.dumps(found), flush=True)
 
 
-def ending(who, name):
-    command = [sys.executable, "-m", "benchmarks.solvers.cutest_inequalities", "--work", who, name]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    found = json.loads(done.stdout.splitlines()[-1]) if done.stdout else None
-    return found | {"status": done.stderr.splitlines()[-1][:100]} if found and done.returncode == 1 else found
+class Worker:
+    """A process that runs `work`, and is started again where it has ended."""
+
+    process = None
+
+    def ask(self, name, who):
+        if self.process is None:
+            command = [sys.executable, "-W", "ignore", "-m", "benchmarks.solvers.cutest_inequalities", "--work"]
+            self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        print(name, who, file=self.process.stdin, flush=True)
+        if answer := self.process.stdout.readline():
+            return json.loads(answer)
+        status, self.process = "time limit" if self.process.wait() < 0 else "error", None
+        return {"status": status, "solved": False}
 
 
 def main() -> None:
-    if sys.argv[1:2] == ["--work"]:
-        return work(*sys.argv[2:])
-    ends = {}
+    if sys.argv[1:] == ["--work"]:
+        work()
+        return
+    ends, sizes, left_out, worker = {}, {}, [], Worker()
     for name in sys.argv[1:] or np.random.default_rng(0).permutation(constrained_names()).tolist():
-        if len(ends) < COUNT and (ours := ending("fallline", name)):
-            ends[name] = ours, ending("IPOPT", name)
-            print(name, *ends[name], flush=True)
+        if len(ends) == COUNT:
+            break
+        if isinstance(size := worker.ask(name, "compile"), int):
+            sizes[name], ends[name] = size, [worker.ask(name, who) for who in SOLVERS]
+            print(name, *({"variables": size} | end for end in ends[name]), flush=True)
+        elif size is not None:
+            left_out.append(name)
     rows = {f"solved by {who}": sum(pair[i]["solved"] for pair in ends.values()) for i, who in enumerate(SOLVERS)}
     both = [(ours, peer) for ours, peer in ends.values() if ours["solved"] and peer["solved"]]
     gaps = np.array([(ours["value"] - peer["value"]) / max(abs(peer["value"]), 1) for ours, peer in both])
     rows |= {"fallline lower by 1e-4": int(np.sum(gaps < -1e-4)), "IPOPT lower by 1e-4": int(np.sum(gaps > 1e-4))}
+    rows["left out"] = ", ".join(left_out) or "none"
     report(f"{len(ends)} CUTEst problems with bounds or inequalities", rows, "as many as IPOPT")
-    missed = {name: pair for name, pair in ends.items() if not pair[0]["solved"]}
-    report(
-        "not solved by fallline",
-        {
-            name: {"variables": ours["variables"], "fallline": ours["status"], "IPOPT": peer["status"]}
-            for name, (ours, peer) in missed.items()
-        },
-    )
-    return None
+    missed = {
+        name: {"variables": sizes[name], "fallline": ours["status"], "IPOPT": peer["status"]}
+        for name, (ours, peer) in ends.items()
+        if not ours["solved"]
+    }
+    if missed:
+        report("not solved by fallline", missed)
 
 
 if __name__ == "__main__":

@@ -31,6 +31,7 @@ _FEW = 32  # variables up to which eigenvalues are as quick as a factorization
 _MOST_BFGS = 100  # variables; its limited-memory form takes more
 _COSTLY = 100_000  # residuals from which their second derivatives are computed only where Gauss-Newton is slow
 _SLOW = 25  # steps
+_CREEPING = 200  # steps toward a degenerate zero after nothing is left of the first value
 _MOST_SHIFTS = 30
 _NEAR = (0.7, 1.2)  # the length of a step on the boundary, relative to the radius
 _PROBES = 4  # products with which the scale is estimated again at each point
@@ -54,10 +55,13 @@ def trust_region_on_host(problem: HostProblem, x: np.ndarray, watch: Watch) -> N
     now = Iterate(x, value, gradient, model, np.float64(0), np.True_, np.float64(watch.rows[0][0]), norm, np.False_)
     propose = _by_factors if objective.function.has_matrices(x) else _by_products
     is_costly = oracle.is_squares and len(objective.function.values(x)) > _COSTLY
+    vanished = 0
     while True:
         oracle.is_curved = not objective.function.is_approximate and (not is_costly or watch.step > _SLOW)
         now = advance(oracle, box, now, *propose(oracle, box, now))
-        if watch(now.x, now.value, np.linalg.norm(box.free_part(now.x, now.gradient)), done=now.done):
+        vanished = vanished + 1 if abs(now.value) <= oracle.rounding**2 * abs(now.first_value) else 0
+        done = now.done or vanished > _CREEPING
+        if watch(now.x, now.value, np.linalg.norm(box.free_part(now.x, now.gradient)), done=done):
             return
 
 
