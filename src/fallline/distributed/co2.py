@@ -197,6 +197,18 @@ def co2(
     - `overlap`: with False the mean is applied at once. Without a penalty that is SlowMo, and local SGD for β = 0.
 
     **Raises:** `InputError` for a number out of range.
+
+    **Example:** Three workers estimate the mean of their rows.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> loss = lambda x, rows: (x[0] - rows) ** 2 / 2
+    >>> problem = fl.distributed.Sharded(loss, np.array([[0.0, 2.0], [1.0, 3.0], [2.0, 4.0]]))
+    >>> method = fl.distributed.co2(0.05)
+    >>> print(fl.minimize(problem, np.zeros(1), method, steps=200).x.round(1))
+    [2.]
+    ```
     """
     measured = left_open(step_size, clip, is_plain=optimizer is optax.sgd)
     check_step_size("step_size", step_size := STEP_SIZE if step_size is None else step_size)

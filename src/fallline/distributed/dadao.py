@@ -224,6 +224,18 @@ def dadao(
 
     **Raises:** `InputError` for a disconnected graph, μ ≤ 0 or L < μ; and when a run begins, for a graph with another
     number of nodes than there are workers.
+
+    **Example:** Three workers estimate the mean of their rows.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> loss = lambda x, rows: (x[0] - rows) ** 2 / 2
+    >>> problem = fl.distributed.Sharded(loss, np.array([[0.0, 2.0], [1.0, 3.0], [2.0, 4.0]]))
+    >>> method = fl.distributed.dadao()
+    >>> print(fl.minimize(problem, np.zeros(1), method, steps=50, key=0).x.round(1))
+    [2.]
+    ```
     """
     check_choice("rates", rates, ("proportional", "optimal", "given"))
     for name, number in {"strong_convexity": strong_convexity, "smoothness": smoothness}.items():

@@ -297,6 +297,18 @@ def diff2(
     - `accountant`: `"exact"`, or `"zcdp"`, which adds more noise than ε needs.
 
     **Raises:** `InputError` for a number out of range, such as ε ≤ 0; and when a run begins, for an empty sample.
+
+    **Example:** The mean of 20,000 rows, with secret noise.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> loss = lambda x, rows: (x[0] - rows) ** 2 / 2
+    >>> clients = [np.full(10_000, 1.0), np.full(10_000, 3.0)]
+    >>> method = fl.distributed.diff2(0.5, epsilon=3.0, clip=4.0)
+    >>> print(fl.federated.train(loss, np.zeros(1), clients, method, rounds=20).x.round(1))
+    [2.]
+    ```
     """
     check_step_size("step_size", step_size)
     for name, value in {"epsilon": epsilon, "clip": clip, "difference_clip": difference_clip}.items():

@@ -234,6 +234,19 @@ def fed_avg(
 
     **Source:** H. B. McMahan and others, *Communication-Efficient Learning of Deep Networks from Decentralized Data*,
     AISTATS 2017 (arXiv 1602.05629). Batches are drawn with replacement here.
+
+    **Example:** Two clients estimate the mean of their rows.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> loss = lambda x, rows: (x[0] - rows) ** 2 / 2
+    >>> clients = [np.array([0.0, 2.0]), np.array([2.0, 4.0])]
+    >>> method = fl.federated.fed_avg(0.1)
+    >>> fit = fl.federated.train(loss, np.zeros(1), clients, method, rounds=20, batch_size=None, held_out=0)
+    >>> print(fit.x.round(1))
+    [2.]
+    ```
     """
     measured = left_open(step_size, is_plain=optimizer is optax.sgd)
     check_step_size("step_size", step_size := STEP_SIZE if step_size is None else step_size)
