@@ -1,12 +1,14 @@
 """10,000 fits of 200 points with their errors and verdicts, beside a loop over `curve_fit` and beside NLSQ; and a
 million.
 
+NLSQ needs Python 3.12.
 Times are CPU seconds. The loops run over a sample of the data sets, and their times are scaled to all.
 """
 
 from __future__ import annotations
 
 import importlib.util
+import logging
 import resource
 import time
 
@@ -52,6 +54,8 @@ def main() -> None:
     }
     if importlib.util.find_spec("nlsq"):
         import nlsq
+
+        logging.disable()
 
         def model(x, a, k, c):
             return a * jnp.exp(-k * x) + c

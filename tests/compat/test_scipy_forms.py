@@ -173,3 +173,26 @@ def test_a_bound_with_a_vanishing_multiplier_does_not_hide_a_saddle():
     bounds = [-3, 0, -2, -10, 0], [0, 3, 3, 0, 10]
     found, _ = fs.curve_fit(hyperbola, x, hyperbola(x, *truth), [-2.5 / 3, 4 / 3, 1, -4, 0.5], bounds=bounds)
     np.testing.assert_allclose(found, truth, rtol=1e-6)
+
+
+@pytest.mark.parametrize(
+    ("fun", "rows", "start", "expected"),
+    [
+        (lambda x: -x[0] - 2 * x[1], lambda x: [4 - x[0] - x[1], 6 - x[0] - 3 * x[1]], [0, 0], [3, 1]),
+        (lambda x: x[0] ** 2 + 2 * x[1] ** 2, lambda x: x @ x - 1, [2, 1], [1, 0]),
+    ],
+)
+def test_no_curvature_is_not_taken_for_a_kink(fun, rows, start, expected):
+    found = fs.minimize(fun, start, constraints={"type": "ineq", "fun": rows})
+    assert found.success and found.x == pytest.approx(expected, abs=1e-7)
+
+
+def test_a_function_may_fill_the_same_array_at_each_call():
+    out, x = np.empty(5), np.arange(5.0)
+    found = fs.least_squares(lambda p: np.subtract(p[0] * np.exp(-p[1] * x), 3 * np.exp(-0.8 * x), out=out), [1, 1])
+    assert found.x == pytest.approx([3, 0.8])
+
+
+def test_a_run_along_a_jump_ends_soon_without_success():
+    found = fs.minimize(lambda x: 1e10 if x[0] < 1 else x @ x, [3, 3])
+    assert not found.success and found.nit < 1000

@@ -199,3 +199,30 @@ def test_text_stays_text_in_tables_and_pictures():
 def test_bad_input_is_named(changed, message):
     with pytest.raises(fl.InputError, match=message):
         fl.fit(**{"model": decay, "x": X, "y": Y, **changed})
+
+
+@pytest.mark.parametrize(
+    ("model", "x", "y"),
+    [
+        (lambda frame, a: a * frame["t"], pd.DataFrame({"t": [1, 2, 3], "u": [0, 0, 0]}), [2, 4, 6]),
+        (lambda t, a=1: a * t, [1, 2, 3], [2, 4, 6]),
+        (lambda t, a: a * t, [1, 2, 3], [[2], [4], [6]]),
+    ],
+)
+def test_models_and_data_as_curve_fit_takes_them(model, x, y):
+    assert fl.fit(model, x, y).x == pytest.approx({"a": 2})
+
+
+def test_errors_pass_through_the_left_side():
+    x, logarithms = np.arange(4.0), np.array([0.1, 0.9, 2.1, 2.9])
+    data = {"x": x, "y": np.exp(logarithms), "s": 0.1 * np.exp(logarithms)}
+    fit = fl.fit("log(y) = a*x + b", data=data, sigma="s", absolute_sigma=True)
+    assert fit.errors["a"] == pytest.approx(0.1 / np.sqrt(5))
+
+
+def test_counts_whose_background_would_be_negative():
+    t = np.linspace(0, 5, 30)
+    counts = np.random.default_rng(1).poisson(20 * np.exp(-1.2 * t) + 0.2)
+    free, bounded = (fl.fit("a*exp(-k*x) + c", t, counts, loss="poisson", lower=low) for low in (None, {"c": 0}))
+    assert not free.success and "`lower`" in free.warnings[-1]
+    assert bounded.success and bounded.predict([5.0], band="prediction").lower == 0

@@ -109,6 +109,11 @@ class ActiveSet:
         # A variable has its own curvature if it can; else it borrows the typical one, relative to its size.
         sizes = np.maximum(np.abs(self.x[self.free]), 1) if self.basis is None else np.ones(self.k)
         rows = np.asarray(abs(scaled(self.raw, sizes, sizes)).sum(axis=1)).ravel()
+        # Errors of differences must not pass for curvature. Those of a kink are large beside the objective's slope.
+        most = 0.1 * float(np.max(np.abs(self.problem.objective.gradient(self.x)) * np.maximum(np.abs(self.x), 1)))
+        for part in self._errors:
+            errors = np.asarray(abs(scaled(part, sizes, sizes)).sum(axis=1)).ravel()
+            rows = np.maximum(rows, np.minimum(1e3 * errors, most))
         typical = float(np.median(rows[rows > 0])) if rows.any() else abs(self.value) or 1.0
         units = sizes / np.sqrt(np.where(rows > 1e-12 * typical, rows, typical))
         norms = np.asarray(abs(scaled(jacobian, None, units)).sum(axis=1)).ravel()
@@ -145,13 +150,17 @@ class ActiveSet:
         return self.units * (gradient[self.free] if self.basis is None else gradient[self.free] @ self.basis[self.free])
 
     @functools.cached_property
+    def _errors(self) -> list[Matrix]:
+        """Matrices of about the size of the errors that differences have left in `raw`."""
+        rows, parts = self.problem.constraints, [self.problem.objective.hessian_error(self.x, self.basis)]
+        parts += [rows.function.curvature_error(self.x, self.multipliers, self.basis)] if rows else []
+        return [self._restricted(part) for part in parts if part is not None]
+
+    @functools.cached_property
     def error(self) -> float:
         """A bound on the error of the Hessian's eigenvalues, by rounding and by differences."""
-        problem, rows = self.problem, self.problem.constraints
-        parts = [problem.objective.hessian_error(self.x, self.basis)]
-        parts += [rows.function.curvature_error(self.x, self.multipliers, self.basis)] if rows else []
-        measured = sum(largest_row(self.scaled(self._restricted(part))) for part in parts if part is not None)
-        return float(measured + 10 * problem.rounding * self.condition * max(largest_row(self.hessian), 1))
+        measured = sum(largest_row(self.scaled(part)) for part in self._errors)
+        return float(measured + 10 * self.problem.rounding * self.condition * max(largest_row(self.hessian), 1))
 
     @functools.cached_property
     def _whole(self) -> Matrix:

@@ -60,6 +60,7 @@ class Reader:
 
     columns: tuple[str, ...] = ()
     by_name: bool = False
+    is_table: bool = False  # whether a function takes a data frame's columns by name
     labels: tuple[str, str] = ("x", "y")
     origins: dict[str, np.datetime64] = dataclasses.field(default_factory=dict)
 
@@ -69,8 +70,8 @@ class Reader:
             x = [_column("x", name, x) for name in self.columns]
         elif self.columns:
             x = [x] if len(self.columns) == 1 else list(x)
-        elif isinstance(x, Mapping):
-            return {name: self._array(str(name), a) for name, a in x.items()}
+        elif isinstance(x, Mapping) or (hasattr(x, "columns") and self.is_table):
+            return {name: self._array(str(name), x[name]) for name in _names(x).values()}
         elif isinstance(x, tuple) and x and np.ndim(x[0]):
             return tuple(self._array(f"x[{i}]", a) for i, a in enumerate(x))
         else:
@@ -139,6 +140,8 @@ def read(
             left, model = parse_equation(model, columns, parameters=declared, reserved=reserved)
             if y is None or (y == "y" if isinstance(y, str) else False):
                 y = left.text if isinstance(left.tree, str) and left.text in columns else _left_side(left, data)
+                if not isinstance(y, str) and errors[0] is not None:
+                    errors = _left_errors(left, data, _wide("sigma", _column("sigma", errors[0], data))), errors[1]
         reader = Reader(tuple(name for name in model.names if name in columns), True)
         found, x = of_formula(model, columns, list(p0) if isinstance(p0, Mapping) else ()), data
     else:
@@ -147,29 +150,55 @@ def read(
         names = [x] if isinstance(x, str) else x if isinstance(x, list | tuple) and x and isinstance(x[0], str) else ()
         found, reader = of_function(model, p0), Reader(tuple(names))
         x = {name: _column("x", name, data) for name in names} or x
+        reader.is_table = hasattr(x, "columns") and _takes_columns(found, x)
     x_label = reader.columns[0] if reader.columns else getattr(x, "name", None)
     reader.labels = str(x_label or "x"), y if isinstance(y, str) else str(getattr(y, "name", None) or "y")
     sigma, sigma_x = (_wide(name, _column(name, a, data)) for name, a in zip(("sigma", "sigma_x"), errors, strict=True))
     whole = DataSet(reader(x), _wide("y", _column("y", y, data)), sigma, sigma_x)
     shapes = [np.shape(a) for a in jax.tree.leaves(whole.x) if np.ndim(a)]
+    if shapes and whole.y.shape == (*shapes[0], 1) and len(shapes[0]) == 1:  # a table of one column
+        whole = dataclasses.replace(whole, y=whole.y[:, 0], sigma=_flat(sigma, whole.y.shape))
     differs = whole.y.ndim == 1 and shapes and (reader.by_name or len(shapes[0]) == 1) and shapes[0] != whole.y.shape
-    if differs and (reader.by_name or not _gives(found, whole)):
+    if differs and (reader.by_name or _shape_of(found, whole) not in (None, whole.y.shape)):
         raise InputError("y", f"{len(whole.y)} numbers", f"as many as {reader.labels[0]} has, {shapes[0][0]}")
     return found, whole, reader
 
 
-def _gives(model: Model, data: DataSet) -> bool:
-    """Whether the model gives as many numbers as were measured, as one for bins does from their edges."""
+def _shape_of(model: Model, data: DataSet) -> tuple[int, ...] | None:
+    """That of the model's values, which for bins are fewer than their edges; None where it fails."""
     try:
         with np.errstate(all="ignore"):
-            return np.shape(model(np.ones(len(model.names)), data.x)) == data.y.shape
+            return np.shape(model(np.ones(len(model.names)), data.x))
     except Exception:  # the fit will name it
-        return True
+        return None
 
 
 def _left_side(left: Formula, data: Any) -> np.ndarray:
     with np.errstate(all="ignore"):
         return left({name: _wide(name, _column("model", name, data)) for name in left.names}, np)
+
+
+def _left_errors(left: Formula, data: Any, sigma: np.ndarray) -> np.ndarray:
+    """The errors of a left side such as log(y), to first order, from those of its column."""
+    if len(left.names) != 1:
+        raise InputError("sigma", f"errors for {left.text!r}", "a left side with one column, to which they belong")
+    values = np.ma.filled(_wide(name := left.names[0], _column("model", name, data)), np.nan)
+    slopes = np.asarray(jax.jvp(lambda y: left({name: y}, jax.numpy), (values,), (np.ones_like(values),))[1])
+    return sigma * np.outer(slopes, slopes) if np.ndim(sigma) == 2 else sigma * np.abs(slopes)
+
+
+def _flat(sigma: Any, shape: tuple[int, ...]) -> Any:
+    return sigma[:, 0] if np.shape(sigma) == shape else sigma
+
+
+def _takes_columns(model: Model, frame: Any) -> bool:
+    """Whether a function reads a data frame by the names of its columns, and not as a matrix."""
+    try:
+        with np.errstate(all="ignore"):
+            model(np.ones(len(model.names)), {name: np.ones(len(frame)) for name in frame.columns})
+    except Exception:  # the fit will name what else is wrong
+        return False
+    return True
 
 
 def groups_of(by: Any, data: Any, count: int) -> tuple[list[Any], list[np.ndarray]]:

@@ -67,7 +67,9 @@ def of_function(function: Any, p0: Any) -> Model:
         named = named[:count] + [p for p in named[count:] if p.default is p.empty]
         more = [f"{star}[{i}]" for i in range(count - len(named))] if star else []
     else:
-        is_start = [p.default is p.empty or type(p.default) is float or p.name in (keys or ()) for p in named]
+        # Whole numbers are settings such as a degree, unless all parameters have defaults.
+        kinds = (float,) if any(p.default is p.empty for p in named) else (float, int)
+        is_start = [p.default is p.empty or type(p.default) in kinds or p.name in (keys or ()) for p in named]
         named = [p for p, starts in zip(named, is_start, strict=True) if starts]
         more = [key for key in keys or () if key not in {p.name for p in named}] if len(named) < len(listed) else []
         more = more if any(p.kind in (p.VAR_POSITIONAL, p.VAR_KEYWORD) for p in listed) else []

@@ -78,6 +78,10 @@ class Curve:
             except (IndexError, TypeError):
                 return np.asarray(self.model(p[self.places], x))
 
+    def has_no_counts(self, p: np.ndarray) -> bool:
+        """Whether the mean of a count is about 0, or less."""
+        return self.residuals.loss == "poisson" and bool(np.nanmin(self.at(p, self.data.x)) < 1e-6)
+
     def squares(self, p: np.ndarray | None) -> float:
         """The weighted sum of the squared differences in y: from the model, or for None from the best constant."""
         plain = self.residuals.replaced(loss="linear", sigma_x=None)
@@ -132,6 +136,8 @@ class Fit(Result):
         self.certificate: Certificate | None = self.solution.certificate
         self.uncertainty: Uncertainty | None = self.solution.uncertainty
         self.warnings: tuple[str, ...] = self.solution.warnings
+        if not self.success and any(curve.has_no_counts(self.values) for curve in curves):
+            self.warnings += ("the model reaches 0, below which counts have no likelihood: bound it by `lower`",)
         r, problem = solver.problem.objective.function.values(self._x), solver.problem
         self.chi2, self.points, self.omitted = float(r @ r), len(r), sum(curve.residuals.omitted for curve in curves)
         self.origins = reader.origins
@@ -280,7 +286,8 @@ class Fit(Result):
         if band == "prediction":
             noise = self._noise(curve, value, sigma, x is None)
             error = np.hypot(error.real, noise) + (1j * np.hypot(error.imag, noise) if np.iscomplexobj(error) else 0)
-        return Band(value, value - self._quantile(level) * error, value + self._quantile(level) * error)
+        lower, upper = value - self._quantile(level) * error, value + self._quantile(level) * error
+        return Band(value, np.maximum(lower, 0) if curve.residuals.loss == "poisson" else lower, upper)
 
     def _noise(self, curve: Curve, value: Any, sigma: Any, is_at_data: bool) -> Any:
         """The standard deviation of a new measurement."""

@@ -166,7 +166,8 @@ def _curves(problem: Residuals, trials: np.ndarray, random: np.random.Generator)
     parameters in one call.
     """
     sigma = np.sqrt(problem.targets + 1) if problem.loss == "poisson" else problem.sigma
-    plain, errors = problem.replaced(loss="linear", sigma=sigma, sigma_x=None), []
+    targets = problem.targets + 0.5 if problem.loss == "poisson" else problem.targets  # so that the means are positive
+    plain, errors = problem.replaced(loss="linear", targets=targets, sigma=sigma, sigma_x=None), []
     for variant in plain.variants():
         for trial in trials[:8]:
             try:

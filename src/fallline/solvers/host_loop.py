@@ -24,6 +24,7 @@ from ..parts.host.problem import HostProblem
 
 __all__ = ["HostState", "Method", "Run", "RunOptions", "Watch", "measures_of", "run_on_host"]
 
+_WINDOW, _STALLED = 50, 1e-5  # steps, and the relative change of the value in them that is no progress
 _LONG = 10.0  # seconds after which it matters whether Ctrl-C can end a run
 _PRICES = {**COST, "tangent": 1.0, "constraint": 1.0}
 
@@ -117,7 +118,7 @@ class Watch:
             self.ending = Ending.DIVERGED
         elif stops:
             self.ending = Ending.INTERRUPTED
-        elif done:
+        elif done or self._stalls():
             self.ending = Ending.CONVERGED
         elif not (self.rules and self._meets_rule()):
             if self.interrupted() or self._shows():
@@ -130,6 +131,14 @@ class Watch:
     def measures(self) -> dict[str, Any]:
         """Those of the last point, by name."""
         return {name: self.problem.dtype.type(a) for name, a in zip(self.names, self.rows[-1], strict=True)}
+
+    def _stalls(self) -> bool:
+        """Whether a run by differences creeps along a kink or a jump, where each further step costs many calls."""
+        if len(self.rows) <= _WINDOW or not any(function.is_approximate for function in self.problem.functions):
+            return False
+        values, before, now = [row[0] for row in self.rows[-_WINDOW:]], self.rows[-_WINDOW], self.rows[-1]
+        is_nearer = any(later < 0.5 * earlier for earlier, later in zip(before[1:], now[1:], strict=True))
+        return max(values) - min(values) <= _STALLED * abs(now[0]) and not is_nearer
 
     def _meets_rule(self) -> bool:
         calls, seconds = self.problem.calls(), np.float64(time.perf_counter() - self.began)

@@ -122,7 +122,7 @@ def _problem(
         check_choice("jac", jac, DIFFERENCES)
     lower, upper = _ends(bounds, n := len(x))
     x = np.clip(x, lower, upper)
-    first = np.asarray(fun(x.copy()))
+    first = np.array(fun(x.copy()))
     if first.ndim > 1 or not first.size or first.dtype.kind not in "biuf":
         raise InputError("fun", f"a function returning {first.dtype}{list(first.shape)}", "a vector of real residuals")
     if not np.isfinite(first).all():

@@ -82,7 +82,7 @@ class Numerical(Function):
                 raise
             return np.full(self._size, np.nan)
         self._has_started, self._size = True, found.size
-        return np.asarray(found, np.float64)
+        return np.array(found, np.float64)  # a function may fill the same array at each call
 
     def has_matrices(self, x: np.ndarray) -> bool:
         most = _MOST_DIFFERENCED if self.is_approximate and self.given_jacobian else MOST_DENSE
@@ -113,7 +113,7 @@ class Numerical(Function):
 
     def jacobian(self, x: np.ndarray) -> Matrix:
         if self.given_jacobian is not None:
-            return self._kept("jacobian", x, lambda x: self.given_jacobian(x.copy()))  # type: ignore[misc]
+            return self._kept("jacobian", x, lambda x: self.given_jacobian(x.copy()).copy())  # type: ignore[misc]
         return self._kept("jacobian", x, self._differences if self.pattern is None else self._compressed)
 
     def rough_jacobian(self, x: np.ndarray) -> Matrix:
@@ -179,7 +179,8 @@ class Numerical(Function):
             bend = 0.0 if higher <= 20 * rounded else min(higher / signal, 1e6) if signal else 1e6
             error = rounding + bend**2
             factor = (rounding / bend**2) ** (1 / 4 if is_wide else 1 / 3) if bend else max(rounding / 1e-11, 1)
-            factor = min(factor, 0.01) if bend > 0.3 else factor
+            if bend > 0.3:  # too long, perhaps across a jump: no later step goes back there
+                factor, longest = min(factor, 0.01), max(step / 4, shortest)
             better = min(step * min(max(factor, 1e-3), 1e3), longest)
             if error < best[0] or not np.isfinite(best[0]):
                 truncated = signal * bend ** (3 if is_wide else 2)
@@ -187,7 +188,7 @@ class Numerical(Function):
             if error <= _GOOD or 0.2 * step <= max(better, shortest) <= 5 * step:
                 break
             step = better
-        return best[1:]
+        return best[1], min(best[2], longest), best[3]
 
     @functools.cached_property
     def _coloring(self) -> Coloring:
