@@ -146,3 +146,14 @@ def test_a_start_beyond_its_bounds_is_moved_to_them():
 
     for found in (solve([-1.0, 9.0]), jax.jit(solve)(jnp.array([-1.0, 9.0]))):
         np.testing.assert_allclose(found, 2, rtol=1e-4)
+
+
+def test_a_long_chain_of_nearly_dependent_constraints():
+    """The convex curve nearest to a concave one is its line of least squares."""
+    t = np.linspace(0, 1, 1500)
+    bends = optimize.LinearConstraint(
+        sparse.diags_array([1.0, -2, 1], offsets=[0, 1, 2], shape=(1498, 1500)), 0, np.inf
+    )
+    found = fl.minimize(lambda x, y: jnp.sum((x - y) ** 2), np.zeros(1500), args=(np.sqrt(t),), constraints=bends)
+    assert found.certificate.is_minimum and found.steps < 100
+    np.testing.assert_allclose(found.x64, np.polyval(np.polyfit(t, np.sqrt(t), 1), t), atol=1e-5)

@@ -38,6 +38,7 @@ __all__ = ["barrier_on_host"]
 
 _EPS = float(np.finfo(np.float64).eps)
 _REGULAR = 1e-10  # on the diagonal, so that the system can be factorized without pivoting and with repeated constraints
+_HARDEST = 1e-15
 _MARGIN, _ARMIJO = 1e-5, 1e-4  # of the filter, and of the line search
 _BALANCE = 1e10  # by how much a force may differ from μ/gap
 _PATIENCE = 10  # steps near the end after which no more digits are expected
@@ -85,6 +86,7 @@ class _Barrier:
         self.filter: list[tuple[float, float]] = []
         self.most_violation, self.little_violation = (k * max(1.0, self.here.norm) for k in (1e4, 1e-4))
         self.shift = 0.0  # the last one that the inertia has needed
+        self.softness = _REGULAR  # of the constraints
         self.factor: Factor | None = None
         self.earlier: list[tuple[float, np.ndarray]] = []  # barriers, each with the stiffness of the bounds at its end
 
@@ -111,6 +113,9 @@ class _Barrier:
                 return self._restore() is not True
             slope = here.gradient + of.barrier_gradient(here.place, self.barrier)
             step = solve(slope + of.pull(here, self.multipliers), here.violation)
+            # Nearly dependent constraints, as in a long chain, yield to the softness: most of their violation stays.
+            is_yielding = self.softness * np.abs(step.multipliers).sum() > 0.1 * here.norm > 1e-12 * len(here.violation)
+            self.softness = max(self.softness / 10, _HARDEST) if is_yielding else self.softness
             gain = abs(slope @ step.change) + np.abs(self.multipliers * here.violation).sum()
             size, gap = max(abs(here.value), 1e-16), of.gap(here)
             noise = 10 * of.problem.rounding * size + of.noise(here)
@@ -192,7 +197,7 @@ class _Barrier:
         np.nan_to_num(entries(hessian), copy=False, nan=0.0, posinf=0.0, neginf=0.0)
         whole, diagonal, shift = saddle_matrix(hessian, here.jacobian), self._stiffness().sum(axis=0), 0.0
         while shift < _FARTHEST:
-            if solve := self._system(whole, diagonal + shift + _REGULAR, _REGULAR):
+            if solve := self._system(whole, diagonal + shift + _REGULAR, self.softness):
                 self.shift = shift or self.shift
                 return solve
             shift = (
