@@ -114,6 +114,20 @@ def read_checkpoint(path: Checkpoint | str | Path) -> SavedRun:
 
     **Raises:** `CheckpointError` where there is no checkpoint, or where it is damaged; `InputError` for anything but a
     path.
+
+    **Example:**
+
+    ```pycon
+    >>> import optax
+    >>> import tempfile
+    >>> import fallline as fl
+    >>> with tempfile.TemporaryDirectory() as folder:
+    ...     solver = fl.optimizer(optax.sgd, learning_rate=0.25)
+    ...     solution = fl.minimize(lambda x: x**2, 8.0, solver, steps=3, checkpoint=folder)
+    ...     saved = fl.read_checkpoint(folder)
+    >>> print(saved.steps, saved.x)
+    3 1.0
+    ```
     """
     place = path.folder if isinstance(path, Checkpoint) else path
     if not isinstance(place, str | os.PathLike) or not str(place):

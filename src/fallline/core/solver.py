@@ -47,7 +47,18 @@ class State(eqx.Module):
 
 
 def evaluate(problem: Problem, x: PyTree) -> dict[str, Any]:
-    """The fields `x`, `value`, `gradient` and `gradient_norm` of a `State`, for the cost of one gradient."""
+    """The fields `x`, `value`, `gradient` and `gradient_norm` of a `State`, for the cost of one gradient.
+
+    **Example:**
+
+    ```pycon
+    >>> import jax.numpy as jnp
+    >>> import fallline as fl
+    >>> fields = fl.evaluate(fl.Objective(lambda x: jnp.sum(x**2)), jnp.array([3.0, 4.0]))
+    >>> print(fields["value"], fields["gradient"], fields["gradient_norm"])
+    25.0 [6. 8.] 10.0
+    ```
+    """
     value, gradient = problem.value_and_gradient(x)
     value = value.astype(jnp.promote_types(value.dtype, jnp.float32))  # or small decreases would be rounded away
     return {"x": x, "value": value, "gradient": gradient, "gradient_norm": trees.norm(gradient)}

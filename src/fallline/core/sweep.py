@@ -108,6 +108,19 @@ def sweep(
     It also has the `metrics` of each lane, by name, and the `cost` of its method's oracle calls, in gradients.
 
     **Raises:** `InputError` before anything is compiled where an argument cannot be used.
+
+    **Example:** Three learning rates with four random initial points each.
+
+    ```pycon
+    >>> import jax
+    >>> import jax.numpy as jnp
+    >>> import optax
+    >>> import fallline as fl
+    >>> solvers = [fl.optimizer(optax.sgd, learning_rate=rate) for rate in (0.001, 0.1, 2.0)]
+    >>> runs = fl.sweep(lambda x: jnp.sum(x**2), lambda key: jax.random.normal(key, (2,)), solvers, keys=range(4))
+    >>> print(runs.x.shape, runs.status.converged.mean(axis=1))
+    (3, 4, 2) [0. 1. 0.]
+    ```
     """
     clock = time.perf_counter()
     check_progress(progress)

@@ -294,6 +294,20 @@ def network_lasso(
 
     **Raises:** `InputError` for a number out of range; and when a run begins, for a graph with more nodes than there
     are workers.
+
+    **Example:** Six clients on a ring, three with the slope 1 and three with the slope 3. Each group shares one model.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> from fallline import distributed as fd
+    >>> features = np.random.default_rng(0).normal(size=(6, 100, 1))
+    >>> clients = [(X, slope * X[:, 0]) for X, slope in zip(features, [1, 1, 1, 3, 3, 3])]
+    >>> method = fd.network_lasso(0.02, fd.named_graph("ring", 6))
+    >>> result = fl.federated.train(fd.linear_loss("squared"), np.zeros(2), clients, method, key=0)
+    >>> print(np.asarray(result.x)[:, 0].round(1))
+    [1. 1. 1. 3. 3. 3.]
+    ```
     """
     check_nonnegative("strength", strength)
     check_positive("tolerance", tolerance)

@@ -118,6 +118,19 @@ def fed_adversarial(
 
     **Raises:** `InputError` for a number out of range; and when a run begins, for data without a floating array,
     or with several whole numbers a row before it, such as images of bytes.
+
+    **Example:** Linear regression over four clients, on inputs that an attack moves by up to 0.1.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> features = np.random.default_rng(0).normal(size=(4, 100, 2))
+    >>> clients = [(X, X @ [2.0, -1.0]) for X in features]
+    >>> loss = lambda w, batch: (batch[0] @ w - batch[1]) ** 2 / 2
+    >>> method = fl.federated.fed_adversarial(0.02, radius=0.1)
+    >>> print(fl.federated.train(loss, np.zeros(2), clients, method, key=0).x.round(1))
+    [ 2. -1.]
+    ```
     """
     check_nonnegative("radius", radius)
     check_count("attack_steps", attack_steps, 1)

@@ -189,6 +189,19 @@ def fzoos(
     variables that it measures from values alone, 4 d + 2 of them for d parameters. As many and 16 test the result.
 
     **Raises:** `InputError` for a number out of range.
+
+    **Example:** Linear regression over four clients, from values of their losses alone.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> features = np.random.default_rng(0).normal(size=(4, 100, 2))
+    >>> clients = [(X, X @ [2.0, -1.0]) for X in features]
+    >>> loss = lambda w, batch: (batch[0] @ w - batch[1]) ** 2 / 2
+    >>> method = fl.federated.fzoos(0.05, features=200, nearest=30)
+    >>> print(fl.federated.train(loss, np.zeros(2), clients, method, rounds=20, key=0).x.round(1))
+    [ 2. -1.]
+    ```
     """
     measured, scale = left_open(step_size, scale, box), 1.0 if scale is None else scale
     check_step_size("step_size", step_size := 0.01 if step_size is None else step_size)

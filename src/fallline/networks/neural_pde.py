@@ -144,6 +144,18 @@ def neural_pde(
     - `key`: of `jax.random`, or a seed, for drawing and training.
 
     It computes in 64 bits. **Raises:** `InputError` for functions that fail or return something else.
+
+    **Example:** Solve −u″ + u³ = f on [0, 1], with f chosen so that the solution is sin(πx).
+
+    ```pycon
+    >>> import jax.numpy as jnp
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> source = lambda x: jnp.pi**2 * jnp.sin(jnp.pi * x) + jnp.sin(jnp.pi * x) ** 3
+    >>> solution = fl.networks.neural_pde(source, lambda u: u**3)
+    >>> print(solution.network(np.array([[0.25], [0.5]])).round(3))
+    [0.707 1.   ]
+    ```
     """
     dimension = _dimension(source)
     if not callable(reaction):

@@ -256,6 +256,19 @@ def neumann_networks(
     **Returns:** a function of new measurements that also says how good it is: `print` it.
 
     **Raises:** `InputError` where an argument cannot be used.
+
+    **Example:** Signals of four entries lie in a plane. The network learns to reconstruct them from their first two
+    entries.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> signals = np.random.default_rng(0).normal(size=(500, 2)) @ [[1, 0, 1, 1], [0, 1, 1, -1]]
+    >>> A = np.eye(4)[:2]
+    >>> restore = fl.recovery.neumann_networks(A, signals @ A.T, signals, blocks=2, steps=500)
+    >>> print(restore(np.array([1.0, 0.5])).round(1))
+    [1.  0.5 1.5 0.5]
+    ```
     """
     check_choice("form", form, _RATES)
     check_count("blocks", blocks, 0)
