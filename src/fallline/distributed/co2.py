@@ -198,16 +198,18 @@ def co2(
 
     **Raises:** `InputError` for a number out of range.
 
-    **Example:** Three workers estimate the mean of their rows.
+    **Example:** Linear regression on four workers, with local steps that overlap the exchange.
 
     ```pycon
     >>> import numpy as np
     >>> import fallline as fl
-    >>> loss = lambda x, rows: (x[0] - rows) ** 2 / 2
-    >>> problem = fl.distributed.Sharded(loss, np.array([[0.0, 2.0], [1.0, 3.0], [2.0, 4.0]]))
-    >>> method = fl.distributed.co2(0.05)
-    >>> print(fl.minimize(problem, np.zeros(1), method, steps=200).x.round(1))
-    [2.]
+    >>> from fallline import distributed as fd
+    >>> X = np.random.default_rng(0).normal(size=(400, 2))
+    >>> loss = lambda w, batch: (batch[0] @ w - batch[1]) ** 2 / 2
+    >>> problem = fd.Sharded(loss, fd.shard((X, X @ [2.0, -1.0]), workers=4), batch_size=16)
+    >>> solver = fd.co2(0.02)
+    >>> print(fl.minimize(problem, np.zeros(2), solver, key=0).x.round(1))
+    [ 2. -1.]
     ```
     """
     measured = left_open(step_size, clip, is_plain=optimizer is optax.sgd)

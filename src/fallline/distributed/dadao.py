@@ -225,16 +225,18 @@ def dadao(
     **Raises:** `InputError` for a disconnected graph, μ ≤ 0 or L < μ; and when a run begins, for a graph with another
     number of nodes than there are workers.
 
-    **Example:** Three workers estimate the mean of their rows.
+    **Example:** Linear regression on a ring of four nodes, without a server.
 
     ```pycon
     >>> import numpy as np
     >>> import fallline as fl
-    >>> loss = lambda x, rows: (x[0] - rows) ** 2 / 2
-    >>> problem = fl.distributed.Sharded(loss, np.array([[0.0, 2.0], [1.0, 3.0], [2.0, 4.0]]))
-    >>> method = fl.distributed.dadao()
-    >>> print(fl.minimize(problem, np.zeros(1), method, steps=50, key=0).x.round(1))
-    [2.]
+    >>> from fallline import distributed as fd
+    >>> X = np.random.default_rng(0).normal(size=(400, 2))
+    >>> loss = lambda w, batch: (batch[0] @ w - batch[1]) ** 2 / 2
+    >>> problem = fd.Sharded(loss, fd.shard((X, X @ [2.0, -1.0]), workers=4), batch_size=16)
+    >>> solver = fd.dadao(fd.named_graph("ring", 4))
+    >>> print(fl.minimize(problem, np.zeros(2), solver, key=0).x.round(1))
+    [ 2. -1.]
     ```
     """
     check_choice("rates", rates, ("proportional", "optimal", "given"))

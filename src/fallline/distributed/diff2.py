@@ -298,16 +298,17 @@ def diff2(
 
     **Raises:** `InputError` for a number out of range, such as ε ≤ 0; and when a run begins, for an empty sample.
 
-    **Example:** The mean of 20,000 rows, with secret noise.
+    **Example:** Differentially private linear regression over four clients. The privacy noise leaves a small error.
 
     ```pycon
     >>> import numpy as np
     >>> import fallline as fl
-    >>> loss = lambda x, rows: (x[0] - rows) ** 2 / 2
-    >>> clients = [np.full(10_000, 1.0), np.full(10_000, 3.0)]
-    >>> method = fl.distributed.diff2(0.5, epsilon=3.0, clip=4.0)
-    >>> print(fl.federated.train(loss, np.zeros(1), clients, method, rounds=20).x.round(1))
-    [2.]
+    >>> features = np.random.default_rng(0).normal(size=(4, 5000, 2))
+    >>> clients = [(X, X @ [2.0, -1.0]) for X in features]
+    >>> loss = lambda w, batch: (batch[0] @ w - batch[1]) ** 2 / 2
+    >>> method = fl.distributed.diff2(epsilon=3.0, clip=4.0, difference_clip=4.0)
+    >>> print(fl.federated.train(loss, np.zeros(2), clients, method, key=0).x.round(1))
+    [ 2. -1.]
     ```
     """
     check_step_size("step_size", step_size)

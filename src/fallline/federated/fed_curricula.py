@@ -201,6 +201,19 @@ def fed_curricula(
     - `rounds`: T, for an order of clients; `train` puts in its own.
 
     **Raises:** `InputError` for an unknown name, a number out of range, or an order of clients who are all sampled.
+
+    **Example:** Linear regression over four clients, each of which begins with its easiest examples.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> features = np.random.default_rng(0).normal(size=(4, 100, 2))
+    >>> clients = [(X, X @ [2.0, -1.0]) for X in features]
+    >>> loss = lambda w, batch: (batch[0] @ w - batch[1]) ** 2 / 2
+    >>> method = fl.federated.fed_curricula()
+    >>> print(fl.federated.train(loss, np.zeros(2), clients, method, key=0).x.round(1))
+    [ 2. -1.]
+    ```
     """
     base = fed_avg() if base is None else base
     if not isinstance(base, FedAvg):

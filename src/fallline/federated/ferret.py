@@ -190,6 +190,19 @@ def ferret(
     - `step_size`, `options`: as for `fed_avg`.
 
     **Raises:** `InputError` for a number out of range; and when a run begins, for fewer directions than blocks.
+
+    **Example:** Linear regression over four clients, each of which sends 20 random projections of its update.
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> features = np.random.default_rng(0).normal(size=(4, 100, 2))
+    >>> clients = [(X, X @ [2.0, -1.0]) for X in features]
+    >>> loss = lambda w, batch: (batch[0] @ w - batch[1]) ** 2 / 2
+    >>> method = fl.federated.ferret(0.02, directions=20)
+    >>> print(fl.federated.train(loss, np.zeros(2), clients, method, key=0).x.round(1))
+    [ 2. -1.]
+    ```
     """
     check_count("directions", directions, 1)
     check_fraction("momentum", momentum)
