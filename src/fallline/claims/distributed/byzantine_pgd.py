@@ -168,9 +168,8 @@ def _claim(name: str, rule: str, words: str, make: Callable[[int], Aggregator], 
         refuted_by="a seed for which a rival ends below the saddle, or ByzantinePGD does not come to a minimum.",
         kind="comparison",
         source="Sections 1 and 3, Theorem 3; the paper has no experiment of it",
-        tolerance="F > 0 is above the saddle, F* = −2.25, and −2.1 leaves room for the shift h ≤ 0.25 of the aggregate "
-        "at the minimum: h²/(2 F″) ≤ 0.02 there, and 0.3² / 2 where ‖ĝ‖ first falls below ε. From the card, whose "
-        "prototype ended at 0.037 to 0.039 and −2.212 to −2.218.",
+        tolerance="Regression baselines. F > 0 is above the saddle, F* = −2.25, and −2.1 leaves room for the shift h "
+        "≤ 0.25 of the aggregate at the minimum: h²/(2 F″) ≤ 0.02 there, and 0.3² / 2 where ‖ĝ‖ first falls below ε.",
         seeds=SEEDS,
         build=lambda scale, seeds: _held(scale, seeds, make, **attack),
         measure=_ends,
@@ -213,8 +212,7 @@ PLAIN_MEAN = Claim(
     refuted_by="a run that is still finite after 10 rounds.",
     kind="comparison",
     source="Section 1: one Byzantine worker can break the mean",
-    tolerance="10 rounds; the card's prototype diverged in 4: from α η 1000 = 60 a cubic gradient triples the exponent "
-    "of 10 at each step.",
+    tolerance="Regression baselines. From α η 1000 = 60 a cubic gradient triples the exponent of 10 at each step.",
     seeds={Scale.SMOKE: 2, Scale.SMALL: 8, Scale.FULL: 50},
     build=lambda scale, seeds: _held(scale, seeds, lambda b: Mean(), strength=1e3),
     measure=_until_lost,

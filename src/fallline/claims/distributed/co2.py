@@ -1,6 +1,6 @@
 """CO2 on handwritten digits: what the delay costs, and when the penalty helps. A benchmark has the clock.
 
-Thresholds that name a prototype come from a separate program, and were fixed before this code ran. The first run had
+The first run had
 pixels from 0 to 1, and CO2 was unstable there. After that look the pixels were centered; `raw-pixels` keeps the first
 experiment.
 """
@@ -65,8 +65,8 @@ DELAY = _on_digits(
     "the mean, and no higher than SGD that exchanges at every step.",
     refuted_by="a final loss more than 10 % above either.",
     source="the tables of results, here on scikit-learn's digits: a network 64–32–10, 8 workers, 10 local steps",
-    tolerance="1.1: the prototype had 1.01 and 0.77. SGD has the same step size and no momentum. "
-    "The pixels were centered after a first look, here and for the penalty: see `raw-pixels`.",
+    tolerance="Regression baselines. SGD has the same step size and no momentum. The pixels were centered after a "
+    "first run, here and for the penalty: see `raw-pixels`.",
     method={
         "step_size": 0.2,
         "penalty": None,
@@ -86,7 +86,7 @@ STEADIES = _on_digits(
     statement="At a step size at which the delay makes training unstable, the penalty makes it stable.",
     refuted_by="a final loss above 0.02 with the penalty, or none above 0.1 without.",
     source="the ablation of the staleness gap penalty, here with γ = 1.6 and β = 0.5",
-    tolerance="0.02 and 0.1: the prototype had 0.005 with the penalty, and 0.14 and 1.56 without.",
+    tolerance="Regression baselines.",
     method={
         "step_size": 1.6,
         "momentum": 0.5,
@@ -110,7 +110,7 @@ HELPS = _on_digits(
     statement="The penalty also lowers the final loss of a run that is stable without it.",
     refuted_by="a higher loss with the penalty.",
     source="the ablation of the staleness gap penalty, here with γ = 0.2 and β = 0.3",
-    tolerance="1: any gain counts. The prototype had 1.42.",
+    tolerance="1: any gain counts.",
     method={"step_size": 0.2, "beside": {"no penalty": {"penalty": None}}},
     control={"penalty": 4.0},
     differs="a constant penalty of 4",

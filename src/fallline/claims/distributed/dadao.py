@@ -1,7 +1,4 @@
-"""DADAO on least squares: the rate of its theorem, and the messages that optimal rates of gossip save.
-
-Thresholds that name a prototype come from a separate program, and were fixed before this code ran.
-"""
+"""DADAO on least squares: the rate of its theorem, and the messages that optimal rates of gossip save."""
 
 from __future__ import annotations
 
@@ -97,7 +94,7 @@ RATE = Claim(
     refuted_by="a fitted rate below that.",
     kind="rate",
     source="the main theorem, on least squares in 5 coordinates with a different solution at each of 8 nodes",
-    tolerance="1 is the theorem's bound; the prototype had 1.65 to 1.70.",
+    tolerance="1 is the theorem's bound.",
     seeds={Scale.SMOKE: 2, Scale.SMALL: 5, Scale.FULL: 50},
     build=_regression,
     measure=_decays,
@@ -150,7 +147,7 @@ MESSAGES = Claim(
     refuted_by="equal rates that need less than 1.5 times the messages.",
     kind="comparison",
     source="the semidefinite program for the rates",
-    tolerance="1.5: the sums of the rates differ by the factor 1.654, and the prototype's messages by 1.62.",
+    tolerance="Regression baselines. The sums of the rates differ by the factor 1.654.",
     seeds={Scale.SMOKE: 2, Scale.SMALL: 5, Scale.FULL: 50},
     build=_regression,
     measure=_costs,

@@ -1,7 +1,4 @@
-"""Noise on the weights of local learners: no gain in linear models, and four regimes for a network.
-
-Thresholds that name a prototype come from a separate program, and were fixed before this code ran.
-"""
+"""Noise on the weights of local learners: no gain in linear models, and four regimes for a network."""
 
 from __future__ import annotations
 
@@ -159,8 +156,8 @@ WRONG_LABELS = _on_digits(
     statement="With 40 examples each and 30 % of random labels, noise at the gradient makes the local models, judged "
     "before they are averaged, 5 points more accurate, and as accurate as one learner with all data and no noise.",
     refuted_by="a smaller gain, or local models below the serial one.",
-    tolerance="5 points: the prototype gained 10. This regime was the last of four that it tried. "
-    "The pixels were centered after a first look: with pixels from 0 to 1 the same noise cost 19 points.",
+    tolerance="Regression baselines. This regime was the last of four that were tried. The pixels were centered after "
+    "a first run: with pixels from 0 to 1 the same noise cost 19 points.",
     build=functools.partial(_learners, WRONG),
     judge=_gains,
 )
@@ -169,8 +166,8 @@ ELSEWHERE = _on_digits(
     name="elsewhere",
     statement="Noise improves the local models in the three other regimes too.",
     refuted_by="a regime in which the best of five noises gains less than 1 point.",
-    tolerance="1 point is ten of the test images. The prototype gained less than 0.1 in each regime. "
-    "The pixels were centered after a first look, in which the best gain was 0.2.",
+    tolerance="1 point is ten of the test images. The pixels were centered after a first run, in which the best gain "
+    "was 0.2.",
     build=functools.partial(_learners, OTHERS),
     judge=_best_gains,
     panels=3,

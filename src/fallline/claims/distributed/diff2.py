@@ -1,7 +1,4 @@
-"""DIFF2 beside private gradient descent on the RAND health insurance data, at equal ε and with equal tuning.
-
-Thresholds that name a prototype come from a separate program, and were fixed before this code ran.
-"""
+"""DIFF2 beside private gradient descent on the RAND health insurance data, at equal ε and with equal tuning."""
 
 from __future__ import annotations
 
@@ -18,10 +15,11 @@ from ...distributed.diff2 import diff2
 from ...distributed.sharded import Sharded, shard
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..effects import Effects, ratio
 
 __all__ = ["CLAIMS"]
 
-# Twelve settings each, around the best ones of the prototype, which come first.
+# Twelve settings each, around the best ones of a pilot run, which come first.
 GRIDS: dict[str, list[dict[str, Any]]] = {
     "DIFF2": [
         {"rounds": rounds, "step_size": size, "clip": clip, "difference_clip": second}
@@ -84,6 +82,11 @@ def _better(measured: Measured) -> Checks:
     yield Check("training loss minus that of DP-GD", ours["losses"] - theirs["losses"], "<=", 0.003)
 
 
+def _nearer(measured: Measured, seeds: int) -> Effects:
+    ours, theirs = (measured[name]["squares"] for name in GRIDS)
+    yield ratio("squared gradient norm over that of DP-GD", ours, theirs, "<")
+
+
 def _draw(measured: Measured, axis: Any) -> None:
     lines = {name: np.mean(row["curves"], axis=0) for name, row in measured.items()}
     curves(axis, lines, np.linspace(0, 1, 61), xlabel="share of the rounds", ylabel="mean of ‖∇f‖²", yscale="log")
@@ -94,9 +97,8 @@ _against_dp_gd = functools.partial(
     refuted_by="a squared gradient norm above 0.75 of DP-GD's, or a loss that is higher by more than 0.003.",
     kind="comparison",
     source="the experiments, here with a network 9–8–1 that predicts visits to a doctor, on 5 clients",
-    tolerance="0.75 and 0.003: the prototype had 0.48 and −0.0004 on all rows, but tuned DIFF2 more. Here each method "
-    "has twelve settings on seed 0, and its best one is judged on the seeds after it. Neither the tuning nor the "
-    "standardizing of the data is private.",
+    tolerance="Regression baselines. Each method has twelve settings on seed 0, and its best one is judged on the "
+    "seeds after it. Neither the tuning nor the standardizing of the data is private.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 20},
     precision=32,
     measure=_both,
@@ -104,6 +106,7 @@ _against_dp_gd = functools.partial(
     control={"grid": "DP-GD"},
     differs="every round is a restart",
     judge=_better,
+    effects=_nearer,
     draw=_draw,
 )
 

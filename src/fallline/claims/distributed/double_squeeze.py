@@ -29,6 +29,7 @@ from ...distributed.rules import Adopt, Gradient, Step
 from ...distributed.sharded import Sharded
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import COLORS, curves
+from ..effects import Effects, ratio
 from ..statistics import exponent, first_below
 from .digits import digits, network
 
@@ -107,16 +108,21 @@ def _draw_bytes(measured: Measured, *axes: Any) -> None:
     axes[0].legend(frameon=False, fontsize="x-small", loc="lower left")
 
 
+def _no_worse(measured: Measured, seeds: int) -> Effects:
+    for split, runs in measured.items():
+        for name in ("1-bit", "top-30"):
+            yield ratio(f"{split}, {name}: loss over SGD's", runs[name]["loss"], runs["SGD"]["loss"], "<", 1.05)
+
+
 AS_SGD = Claim(
     name="as-sgd",
     statement="Compressed both ways, to 1 bit or to 30 of 2,410 entries, with memories on both sides, SGD ends at the "
     "loss of uncompressed SGD after as many rounds, on even and on label-sorted data, with a 20th of the bytes.",
     refuted_by="a final loss more than 5 % above SGD's; or, without memories, one below three times SGD's.",
     kind="comparison",
-    source="the experiments, on the card's data: scikit-learn's digits, a network 64–32–10, 8 workers",
-    tolerance="1.05 and 3: the prototype's losses were within 1.1 % of SGD's, and 9.3 (even) and 6.9 times (by label) "
-    "without memory. 1/20: a bit for 32 and a scale make 1/31, 30 pairs of index and value for 2,410 numbers 1/40; the "
-    "same factor for bytes at equal loss.",
+    source="the experiments, here on scikit-learn's digits, a network 64–32–10, 8 workers",
+    tolerance="Regression baselines. 1/20: a bit for 32 and a scale make 1/31, 30 pairs of index and value for 2,410 "
+    "numbers 1/40; the same factor for bytes at equal loss.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 20},
     precision=32,
     build=_splits,
@@ -127,6 +133,7 @@ AS_SGD = Claim(
     judge=_as_sgd,
     draw=_draw_bytes,
     panels=2,
+    effects=_no_worse,
 )
 
 
@@ -189,7 +196,7 @@ INVARIANT = Claim(
     kind="invariance",
     source="the proof of the convergence theorem",
     tolerance="1e-12 in float64 and 1e-5 in float32, of 1 + max |x|: 200 steps round by 1.1e-16 and 6e-8 each, √200 "
-    "times as much together and 200 times at worst; the prototype had 4e-15 in float64.",
+    "times as much together and 200 times at worst.",
     build=_codecs,
     measure=_distances,
     method={"server": 1.0},

@@ -187,9 +187,8 @@ MEMORY = Claim(
     "examples; one below 100 times that without memory; or x − m that is not x₀ less all steps.",
     kind="comparison",
     source="Theorem 2.4 and Figure 2; breast cancer in place of epsilon and RCV1, λ = 1/n, γ = 2, a = d",
-    tolerance="the prototype had suboptimalities of 3.5e-5 to 5.9e-5 (SGD), 3.5e-5 to 6.0e-5 (top-1), 3.3e-5 to 8.6e-5 "
-    "(random-1), 0.23 to 0.28 and 0.031 to 0.037 without memory. 1e-10: rounding of 569 sums of numbers up to 37. "
-    "20 times fewer bytes: 31 numbers of 64 bits against one and an index of 32.",
+    tolerance="Regression baselines. 1e-10: rounding of 569 sums of numbers up to 37. 20 times fewer bytes: 31 "
+    "numbers of 64 bits against one and an index of 32.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 10},
     build=_on_cancer,
     measure=_memory,

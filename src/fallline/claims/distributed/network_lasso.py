@@ -1,7 +1,4 @@
-"""One-class machines along a simulated road: coupled ones find incidents better than separate ones or a pooled one.
-
-Thresholds that name a prototype come from a separate program, and were fixed before this code ran.
-"""
+"""One-class machines along a simulated road: coupled ones find incidents better than separate ones or a pooled one."""
 
 from __future__ import annotations
 
@@ -16,6 +13,8 @@ from ...distributed.sharded import Sharded
 from ...federated.fourier import fourier_features
 from ..claim import Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..effects import Effects, difference
+from ..seeds import shifted
 
 __all__ = ["CLAIMS", "corridor"]
 
@@ -29,7 +28,7 @@ def corridor(regions: int, seed: int, stretch: int = 10) -> tuple[np.ndarray, np
     Each stretch of the road has its own Gaussian law of six readings. An incident moves them along their quietest
     direction. A region is joined to the next two, and 30 % of the other pairs within stretches are joined.
     """
-    draw, kinds = np.random.default_rng(seed), np.arange(regions) // stretch
+    draw, kinds = np.random.default_rng(shifted(seed)), np.arange(regions) // stretch
     means, axes = 2 * draw.normal(size=(kinds[-1] + 1, 1, 6)), np.linalg.qr(draw.normal(size=(kinds[-1] + 1, 6, 6)))[0]
     readings = draw.normal(size=(regions, TRAINING + NORMAL + INCIDENTS, 6)) * np.geomspace(1.2, 0.2, 6)
     readings[:, -INCIDENTS:, -1] += draw.uniform(0.8, 3.0, (regions, INCIDENTS))
@@ -54,7 +53,7 @@ def _paths(track: Track, seeds: int, is_shuffled: bool) -> Measured:
     for seed in track(range(seeds), "roads"):
         train, test, graph = corridor(30, seed)
         if is_shuffled:
-            graph = Graph(np.random.default_rng(seed).permutation(30)[graph.edges], graph.weights)
+            graph = Graph(np.random.default_rng(shifted(seed)).permutation(30)[graph.edges], graph.weights)
         path = network_lasso_path(Sharded(linear_loss("one-class"), train), np.zeros(FEATURES + 1), STRENGTHS, graph)
         areas.append([_area(found.x, test) for found in path])
         models.append([len(np.unique(found.x, axis=0)) for found in path])
@@ -80,6 +79,12 @@ def _draw(measured: Measured, *axes: Any) -> None:
         curves(axis, {label: measured[what]}, style="o-", ylabel=label, **ticks)
 
 
+def _gains(measured: Measured, seeds: int) -> Effects:
+    areas = np.array(measured["areas"])
+    for name, end in ("separate models", 0), ("the pooled model", -1):
+        yield difference(f"gain in AUC at λ = 1 over {name}", areas[:, STRENGTHS.index(1)], areas[:, end], ">")
+
+
 DETECTION = Claim(
     name="detection",
     statement="With 15 windows in each of 30 regions of three kinds, the network lasso ranks incidents better than "
@@ -87,7 +92,7 @@ DETECTION = Claim(
     refuted_by="a road on which it gains less than 0.02 of AUC over either.",
     kind="comparison",
     source="the comparison with local and centralised machines, here on simulated readings",
-    tolerance="0.02, and λ = 1, from the prototype, whose least gain on six roads of its own was 0.025 over each.",
+    tolerance="Regression baselines. λ = 1 was chosen on other simulated roads.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 6, Scale.FULL: 30},
     build=lambda scale, seeds: ({"seeds": seeds}, []),
     measure=_paths,
@@ -100,6 +105,7 @@ DETECTION = Claim(
     finding="It is better on average, but not on every road. The mean AUC is 0.936, against 0.901 for separate models "
     "and 0.879 for the pooled one, and λ = 1 leaves three models on each road. It gains 0.02 over separate models on "
     "all six roads, and over the pooled one on four; on the other two these differ by less than 0.01.",
+    effects=_gains,
 )
 
 CLAIMS = (DETECTION,)

@@ -19,6 +19,7 @@ from ...distributed.sharded import Sharded
 from ...distributed.topk_sparsified import dense_shadow, topk_sparsified
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..effects import Effects, ratio
 from .digits import digits, network
 
 __all__ = ["CLAIMS"]
@@ -84,16 +85,21 @@ def _draw_losses(measured: Measured, axis: Any) -> None:
     curves(axis, lines, every=10, yscale="log", xlabel="step", ylabel="training loss", title="8 workers, 2,410 entries")
 
 
+def _no_worse(measured: Measured, seeds: int) -> Effects:
+    for workers, runs in measured.items():
+        ours, dense = (runs[str(k)]["loss"] for k in (PERCENT, SIZE))
+        yield ratio(f"P = {workers}, K = 1 %: final loss over dense SGD's", ours, dense, "<", 1.05)
+
+
 AS_DENSE = Claim(
     name="as-dense",
     statement="With 1 % of the entries, the rest kept for later, the run ends at the loss of dense SGD with as many "
     "steps, and comes as near to a stationary point.",
     refuted_by="for any seed a final loss 5 %, or a smallest gradient norm 25 %, above that of dense SGD.",
     kind="comparison",
-    source="the theorem for non-convex objectives, and the experiments, on the card's data: scikit-learn's digits, a "
-    "network 64–32–10, 1 and 8 workers",
-    tolerance="1.05 and 1.25: the prototype's losses were within 1 % of dense SGD's, and its gradient norms between "
-    ".031 and .042 for all K.",
+    source="the theorem for non-convex objectives, and the experiments, here on scikit-learn's digits, a network "
+    "64–32–10, 1 and 8 workers",
+    tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 10},
     precision=32,
     build=_digits,
@@ -103,6 +109,7 @@ AS_DENSE = Claim(
     differs="ε = 0: what was not sent is lost",
     judge=_as_dense,
     draw=_draw_losses,
+    effects=_no_worse,
 )
 
 
@@ -167,9 +174,8 @@ ANALYSIS = Claim(
     "rounding where it must be 0; or a mean ξ that rises with K.",
     kind="bound",
     source="Assumption 1 and the lemma on ‖v_t − x_t‖",
-    tolerance="1e-12 for the identity: 800 additions to weights below 10, at most 800 × 10 × 1.1e-16; and the same for "
-    "ξ, the rounding of a sum over that of a step. The lemma is exact: 1, and 1e-12 for rounding. Prototype: identity "
-    "4e-15, mean ξ 15.3, 3.9, 0.97 for K = 3, 24, 241.",
+    tolerance="1e-12 for the identity: 800 additions to weights below 10, at most 800 × 10 × 1.1e-16; and the same "
+    "for ξ, the rounding of a sum over that of a step. The lemma is exact: 1, and 1e-12 for rounding.",
     build=_grid,
     measure=_watched,
     method={"error": "identity_error"},

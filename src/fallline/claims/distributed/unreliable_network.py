@@ -1,7 +1,4 @@
-"""Averaging models over a network that loses messages, with averaged gradients beside it.
-
-Thresholds that name a prototype come from a separate program, and were fixed before this code ran.
-"""
+"""Averaging models over a network that loses messages, with averaged gradients beside it."""
 
 from __future__ import annotations
 
@@ -86,9 +83,8 @@ HOLDS = Claim(
     refuted_by="more than 1 point of accuracy lost, or a loss at 10 % that is 5 % above the reliable one.",
     kind="comparison",
     source="the experiments, here on scikit-learn's digits with a network 64–32–10 and 400 rounds",
-    tolerance="1 point, 20 points and 1.05, for means over the seeds: the prototype had 0.2, 72 and 1.02. "
-    "The pixels were centered after a first look: with pixels from 0 to 1 the figures were 0.8, 83 and 1.07, of which "
-    "the last one misses.",
+    tolerance="Regression baselines. Means over the seeds. The pixels were centered after a first run: with pixels "
+    "from 0 to 1 the figures were 0.8, 83 and 1.07, of which the last one misses.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 20},
     precision=32,
     build=_splits,

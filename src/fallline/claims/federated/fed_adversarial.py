@@ -1,4 +1,4 @@
-"""Federated adversarial learning on digits, and on the network and data of its theorem. Thresholds from a prototype."""
+"""Federated adversarial learning on digits, and on the network and data of its theorem."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ ROBUSTNESS = Claim(
     refuted_by="a smaller gain, or a loss of more than 8 points on clean digits.",
     kind="comparison",
     source="the purpose of Algorithm 1; MNIST, a network 784–128–10, 10 clients, Dirichlet 0.5",
-    tolerance="the prototype gained 49 points under attack, and lost 4 without.",
+    tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 2, Scale.FULL: 10},
     precision=32,
     build=_digits,
@@ -164,7 +164,7 @@ SEPARATION = Claim(
     refuted_by="a loss above 0.12 for pairs 0.6 apart with ρ = 0.1, or losses in another order than the distances.",
     kind="bound",
     source="the convergence theorem, as recalled: 1,024 units, 4 clients with 5 points each",
-    tolerance="the prototype had 0.065, 0.73 and 0.993 after 1,500 rounds.",
+    tolerance="Regression baselines.",
     precision=32,
     build=_separated,
     measure=_least_losses,

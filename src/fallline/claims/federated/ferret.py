@@ -1,4 +1,4 @@
-"""Ferret's error, and its accuracy on digits. The thresholds come from a prototype."""
+"""Ferret's error, and its accuracy on digits."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ FEW_NUMBERS = Claim(
     refuted_by="a lower mean accuracy after 60 rounds.",
     kind="comparison",
     source="the experiments on language models; here scikit-learn's digits, a network 64–64–10, 10 clients",
-    tolerance="the prototype had 91.2%, and FedAvg 96.5%.",
+    tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 2, Scale.SMALL: 5, Scale.FULL: 20},
     precision=32,
     build=_digits,

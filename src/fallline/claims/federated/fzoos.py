@@ -1,4 +1,4 @@
-"""FZooS needs fewer queries than finite differences. The threshold comes from a prototype."""
+"""FZooS needs fewer queries than finite differences."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ QUERIES = Claim(
     refuted_by="more than 0.45 times the queries of FedZO with 20 directions.",
     kind="comparison",
     source="the synthetic experiment, with the functions of the authors' code: 5 clients, disparity 1",
-    tolerance="the prototype took 1,975 queries, and FedZO between 5,250 and 7,350.",
+    tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 10},
     build=_quadratics,
     measure=lambda track, runs, nearest: {"FZooS": runs(fzoos, box=(0, 1), nearest=nearest), "FedZO": runs(fed_zo)},
