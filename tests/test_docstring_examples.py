@@ -46,6 +46,10 @@ def test_the_checker_forgives_only_the_formatting_of_numbers(got, accepted):
     assert NumberChecker().check_output("x = [0. 0.3]\n", got, 0) is accepted
 
 
+def test_every_method_has_an_example():
+    assert [name for name, row in catalog().items() if not example_of(row.load())] == []
+
+
 @pytest.mark.release
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_an_example_prints_what_it_shows(name, tmp_path, monkeypatch):
