@@ -94,6 +94,19 @@ def test_a_far_origin_as_it_is(name, formula, parameter, value, error, run):
     assert found["standard error"] == pytest.approx(error, rel=0.1)
 
 
+def test_standard_errors_pass_through_the_left_side(run, folder):
+    x, logs = np.arange(1, 9), np.array([3.1, 4.9, 7, 9.1, 10.9, 13, 15.1, 16.9])
+    np.savetxt("a.csv", np.c_[x, np.exp(logs), 0.1 * np.exp(logs)], delimiter=",", header="x,y,s", comments="")
+    result = run("fit", "a.csv", "log(y) = a*x+b", "--sigma", "s", "--json")
+    expected = {"value": np.polyfit(x, logs, 1)[0], "standard error": 0.1 / np.sqrt(42)}
+    assert result.json["parameters"]["a"] == pytest.approx(expected)
+    assert "propagated to log(y)" in result.json["read"][0]["notes"][0]
+    refusals = {"y/x = a*x": "the columns y, x", "log(y) = a*s": "also uses", "sign(y) = a*x": "not finite in line 2"}
+    for formula, said in refusals.items():
+        refused = run("fit", "a.csv", formula, "--sigma", "s")
+        assert refused.code == 2 and said in refused.err
+
+
 def test_a_comment_of_two_words_leaves_the_names_x_and_y(run, folder):
     (folder / "a.txt").write_text("# my data\n1 3\n2 5.5\n3 7")
     assert values(run("fit", "a.txt", "y = a*x+b", "--json"))["a"] == pytest.approx(2)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import NamedTuple
 
+import jax
 import numpy as np
 
 from ..core.errors import InputError
@@ -23,6 +24,7 @@ class Columns(NamedTuple):
     """The rows of a fit: each column's `values`, the `targets` that are fitted, and the line of each row.
 
     A column of dates has numbers in `values`, its unit and origin in `labels`, and its dates as text in `dates`.
+    The column of standard errors has those of the `targets`.
     """
 
     values: dict[str, np.ndarray]
@@ -105,7 +107,30 @@ def read_columns(
         row = int(np.argmin(values[sigma] > 0))
         got = f"{values[sigma][row]:g} in column {sigma}, line {lines[row]}"
         raise InputError("--sigma", got, "standard errors above 0")
+    if sigma is not None and not isinstance(left.tree, str):
+        values[sigma] = _propagated(left, model, values, sigma, lines)
+        labels[sigma] = f"standard error of {left.text}"
+        said = f"{sigma} is in the units of {left.names[0]}, and is propagated to {left.text} by its derivative"
+        reading = reading.noting(said)
     return Columns({name: values[name] for name in names}, targets, lines, labels, dates, reading)
+
+
+def _propagated(
+    left: Formula, model: Formula, values: dict[str, np.ndarray], sigma: str, lines: np.ndarray
+) -> np.ndarray:
+    """The standard errors of the left side, to first order, from those of its column."""
+    name, *others = left.names
+    if others:
+        got = f"{sigma} for {left.text!r}, which has the columns {', '.join(left.names)}"
+        raise InputError("--sigma", got, "one column left of =, whose standard errors they are; move the others right")
+    if sigma in (name, *model.names):
+        got = f"{sigma} for {left.text!r}, a column that the formula also uses"
+        raise InputError("--sigma", got, f"a column of its own with the standard errors of {name}")
+    errors = np.abs(np.asarray(jax.jvp(lambda column: left({name: column}), (values[name],), (values[sigma],))[1]))
+    if not (usable := np.isfinite(errors) & (errors > 0)).all():
+        got = f"{sigma} for {left.text!r}, whose derivative is 0 or not finite in line {lines[np.argmin(usable)]}"
+        raise InputError("--sigma", got, f"a left side that can carry the standard errors, such as {name} alone")
+    return errors
 
 
 def _is_shifted(tree: Tree, name: str) -> bool:

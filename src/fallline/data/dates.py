@@ -11,6 +11,7 @@ from .arrow import compute as pc
 from .arrow import pa
 from .cells import MONTH
 from .numbers import AmbiguousError
+from .short_dates import in_century, years_of
 
 __all__ = ["UNITS", "Dates", "in_words", "months_of", "read_dates"]
 
@@ -33,10 +34,10 @@ class Dates(NamedTuple):
     note: str = ""
 
 
-def read_dates(column: Any, order: str | None) -> Dates | None:
+def read_dates(column: Any, order: str | None, first_year: int | None = None) -> Dates | None:
     """The times of a column whose missing cells are null; None unless most of the others have one.
 
-    Times with a zone are given in UTC.
+    Times with a zone are given in UTC. `first_year` is the earliest year that two digits can mean.
 
     **Raises:** `AmbiguousError` where day and month can be swapped, and neither reading is the more regular one.
     """
@@ -51,9 +52,13 @@ def read_dates(column: Any, order: str | None) -> Dates | None:
     seconds = _seconds(parts)
     if days == [""]:
         return Dates(np.where(places == 0, np.datetime64(0, "us") + seconds, np.datetime64("NaT", "us")), clock=True)
-    found, note = _days(days, order, int(np.argmin(places)))
+    found, note = _days(days, order, first_year, int(np.argmin(places)))
     if found is None:
         return None
+    years = years_of(found[[not re.search(r"\d{4}", day) for day in days]])
+    if len(years) and first_year is None:
+        span = " to ".join(map(str, sorted({years.min(), years.max()})))
+        note = "; ".join(filter(None, [note, f"two-digit years are read as {span} (--first-year)"]))
     return Dates(np.append(found, np.datetime64("NaT", "us"))[places] + seconds, note=note)
 
 
@@ -70,14 +75,15 @@ def _seconds(parts: Any) -> np.ndarray:
     return np.round((3600 * hour + 60 * minute + number("second")) * 1e6).astype(np.int64).astype("timedelta64[us]")
 
 
-def _days(days: list[str], order: str | None, row: int) -> tuple[np.ndarray | None, str]:
+def _days(days: list[str], order: str | None, first_year: int | None, row: int) -> tuple[np.ndarray | None, str]:
     """The dates of these different texts."""
     import pandas as pd
 
     words = pd.Index([_words(day) for day in days], dtype=object)
 
     def parsed(form: str) -> np.ndarray:
-        return pd.to_datetime(words, format=form, errors="coerce").to_numpy().astype("datetime64[us]")
+        dates = pd.to_datetime(words, format=form, errors="coerce").to_numpy().astype("datetime64[us]")
+        return in_century(dates, first_year) if "%y" in form else dates
 
     def count(dates: np.ndarray) -> int:
         return int(np.sum(~np.isnat(dates)))

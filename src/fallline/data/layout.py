@@ -186,7 +186,7 @@ class _Sample:
         row = self.rows[i]
         text, comment = row.text.strip(), self.is_comment(i)
         forms = [row.cells]
-        if comment and self.delimiter:
+        if comment and self.delimiter and not self.begins_with_sign(i):
             text = text.lstrip("".join(self.comments)).strip(" ")
             forms = [split([text], mark)[0].cells for mark in (self.delimiter, "\t", ",", ";", " ")]
         if self.delimiter == " " or (comment and self.delimiter):
@@ -202,6 +202,15 @@ class _Sample:
                 if self.options.header == row.line or any(named):
                     return cells
         return None
+
+    def begins_with_sign(self, i: int) -> bool:
+        """Whether a comment mark belongs to the first name, as in `% conv` and `# of items`: no other line has it."""
+        cells = self.rows[i].cells
+        if self.options.comment is not None or self.delimiter == " " or len(cells) != self.width:
+            return False
+        others = (row for k, row in enumerate(self.rows) if k != i and self.is_comment(k) and not self.is_units(k))
+        named = re.match(r"%(?!%)|# ?of ", cells[0])
+        return bool(named) and not any(row.cells[0][0] == cells[0][0] for row in others)
 
     @functools.cached_property
     def filled(self) -> int:

@@ -14,7 +14,7 @@ from .arrow import compute as pc
 from .arrow import is_text, matches, pa
 from .cells import MISSING
 
-__all__ = ["AmbiguousError", "Numbers", "decimal_marks", "missing_cells", "read_numbers", "without"]
+__all__ = ["AmbiguousError", "Numbers", "decimal_marks", "missing_cells", "read_numbers", "with_percent", "without"]
 
 _NUMBER = r"^[-+]?(?:(?:\d+\.?\d*|\.\d+)(?:e[-+]?\d+)?|inf|infinity)$"
 _EITHER = r"^[-+]?[1-9]\d{0,2}[.,]\d{3}$"  # a thousand, or three decimals
@@ -79,6 +79,29 @@ def read_numbers(
     if (infinite := np.isinf(values)).any():
         return Numbers(np.where(infinite, np.nan, values), found.bad | infinite, found.note)
     return found._replace(values=values)
+
+
+def with_percent(column: Any, found: Numbers, percent: str | None) -> Numbers:
+    """The numbers of a column, with `17%` as 0.17 if `percent` is `fraction`, and a note if only some have the sign.
+
+    **Raises:** `AmbiguousError` where the cells without the sign have the size of fractions, as 0.19 beside 17%.
+    """
+    if percent == "number" or not is_text(column):
+        return found
+    signed = pc.match_substring(column, "%").fill_null(False).to_numpy()
+    if not signed.any():
+        return found
+    if percent == "fraction":
+        return found._replace(values=np.where(signed, found.values / 100, found.values))
+    sizes = np.abs(found.values)
+    signed, plain = signed & (sizes > 0), ~signed & (sizes > 0)
+    if not signed.any() or not plain.any():
+        return found
+    if (small := plain & (10 * sizes < np.median(sizes[signed])) & (sizes < 2)).any():
+        raise AmbiguousError(int(np.argmax(small)))
+    row = int(np.argmax(signed))
+    note = f"only some cells have a percent sign; {column[row].as_py()} is {found.values[row]:g} (--percent fraction)"
+    return found._replace(note="; ".join(filter(None, [found.note, note])))
 
 
 def _read(

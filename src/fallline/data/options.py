@@ -13,7 +13,14 @@ __all__ = ["DELIMITERS", "TableOptions"]
 DELIMITERS = {"tab": "\t", "semicolon": ";", "bar": "|", "comma": ",", "space": " ", "none": "\x1f"}
 """Delimiters by name. A space stands for any run of spaces and tabs, and `none` for a single column."""
 
-_CHOICES = {"decimal": ("point", "comma"), "dates": ("dmy", "mdy", "ymd"), "bad_rows": ("error", "skip")}
+_CHOICES = {
+    "decimal": ("point", "comma"),
+    "dates": ("dmy", "mdy", "ymd", "none"),
+    "bad_rows": ("error", "skip"),
+    "totals": ("keep", "skip"),
+    "percent": ("number", "fraction"),
+}
+_SWITCHES = ("index", "midnight")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -43,11 +50,20 @@ class TableOptions:
     index
         Whether the first column labels the rows, rather than holding data.
     dates
-        The order of day, month and year in dates such as 01/02/03.
+        The order of day, month and year in dates such as 01/02/03. With none, 20240128 is a number.
     sheet
         The name or number of a workbook's sheet. By default the one with the most numbers.
     bad_rows
         What to do with a row that has too many or too few cells, or text in place of a number.
+    totals
+        What to do with rows that have a label such as Total or A Subtotal. By default they are skipped, unless the
+        label looks like a category.
+    first_year
+        The earliest year that two digits can mean, such as 1950.
+    midnight
+        Whether a time of day that is earlier than the one above it belongs to the next day.
+    percent
+        Whether 17% is the number 17, as by default, or the fraction 0.17.
     """
 
     delimiter: str | None = None
@@ -60,9 +76,13 @@ class TableOptions:
     missing: str | None = None
     columns: str | None = None
     index: bool | None = None
-    dates: Literal["dmy", "mdy", "ymd"] | None = None
+    dates: Literal["dmy", "mdy", "ymd", "none"] | None = None
     sheet: str | None = None
     bad_rows: Literal["error", "skip"] | None = None
+    totals: Literal["keep", "skip"] | None = None
+    first_year: int | None = None
+    midnight: bool | None = None
+    percent: Literal["number", "fraction"] | None = None
 
     def __post_init__(self) -> None:
         for name, value in self.given().items():
@@ -70,8 +90,11 @@ class TableOptions:
             if name in ("header", "skip", "footer"):
                 if type(value) is not int or value < 0:
                     raise InputError(flag, repr(value), "a whole number of at least 0")
-            elif not isinstance(value, bool if name == "index" else str):
-                raise InputError(flag, repr(value), "true or false" if name == "index" else "text")
+            elif name == "first_year":
+                if type(value) is not int or not 1000 <= value <= 9900:
+                    raise InputError(flag, repr(value), "a year of four digits, such as 1950")
+            elif not isinstance(value, bool if name in _SWITCHES else str):
+                raise InputError(flag, repr(value), "true or false" if name in _SWITCHES else "text")
             elif name in _CHOICES and (name, value) not in (("decimal", "."), ("decimal", ",")):
                 check_choice(flag, str(value), _CHOICES[name])
         mark = self.delimiter_mark

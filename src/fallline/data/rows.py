@@ -12,10 +12,12 @@ from .arrow import is_text, matches, pa
 from .cells import RULE, SUMMARY, kind
 from .grid import Grid
 from .options import TableOptions
+from .totals import subtotals
 
 __all__ = ["data_rows"]
 
 _FOOTER = 200  # rows
+_TOTALS = "totals (--totals keep)"
 
 
 def data_rows(grid: Grid, options: TableOptions) -> tuple[np.ndarray, dict[str, np.ndarray]]:
@@ -60,11 +62,14 @@ def data_rows(grid: Grid, options: TableOptions) -> tuple[np.ndarray, dict[str, 
         drop("the header again", [row for row in same[:10_000] if [c for c in _cells(grid, row) if c] == names])
     if options.footer is not None:
         drop("by --footer", np.flatnonzero(keep)[::-1][: options.footer])
-        return keep, left_out
-    if layout.numeric:
+    summed = options.totals == "skip" or (options.totals is None and options.footer != 0)
+    inner = subtotals(grid, keep & ~empty, options).tolist() if summed and layout.numeric else []
+    if options.footer is not None:
+        drop(_TOTALS, inner)
+    elif layout.numeric:
         totals, footer = _tail(grid, np.flatnonzero(keep & ~empty)[-_FOOTER:], empty)
         labeled = odd[matches(starts, SUMMARY)].tolist() if 0 in layout.numeric else []
-        drop("totals (--footer 0 keeps them)", sorted({*totals, *labeled}))
+        drop(_TOTALS, sorted({*totals, *labeled, *inner}) if summed else [])
         drop("below the table (--footer 0 keeps them)", footer)
         drop("", np.arange(len(keep) - int(np.argmax((keep & ~empty)[::-1])), len(keep)))
     return keep, left_out

@@ -130,14 +130,10 @@ def _joined(parts: list[np.ndarray], names: list[str]) -> np.ndarray | None:
         texts = [f"{year} {quarter}{' '.join(rest)}" for year, *rest in zip(*cells, strict=True)]
     elif re.match("(?i)dat[eu]", names[0]) and np.all((first > 10_000) & (first < 80_000)):  # as spreadsheets count
         return np.datetime64("1899-12-30", "us") + np.round(first * UNITS["days"]).astype("timedelta64[s]")
-    elif np.all(first % 1 == 0) and any(np.all((first > 15e2 * n) & (first < 22e2 * n)) for n in (1e2, 1e4)):
-        texts = [re.sub(r"^(....)(..)", r"\1 \2 ", f"{number:.0f}").strip() for number in first]  # 202401, 20240131
     else:
         return first
     found = read_dates(pa.chunked_array([pa.array(texts)]), "ymd")
-    if found is None or np.isnat(found.values).any():
-        return first if len(parts) == 1 else None
-    return found.values
+    return None if found is None or np.isnat(found.values).any() else found.values
 
 
 def _is_time(times: np.ndarray) -> bool:

@@ -23,10 +23,11 @@ from .cells import kind
 from .dates import Dates, read_dates
 from .grid import Grid, read_grid
 from .names import spellings
-from .numbers import AmbiguousError, Numbers, decimal_marks, missing_cells, read_numbers, without
+from .numbers import AmbiguousError, Numbers, decimal_marks, missing_cells, read_numbers, with_percent, without
 from .options import TableOptions
 from .reading import ESCAPES, Reading, counted, listed
 from .rows import data_rows
+from .short_dates import compact_dates, past_midnight
 from .source import EXPECTED
 
 __all__ = ["Selection", "Table", "read_table"]
@@ -93,6 +94,7 @@ class Table:
         self._columns = [columns[place] for place in places]
         self._numbers: dict[int, Numbers] = {}
         self._dates: dict[int, Dates | None] = {}
+        self._compacts: dict[int, Dates | None] = {}
         self.rename(self._names())
 
     def _names(self) -> list[str]:
@@ -174,7 +176,7 @@ class Table:
             return "numbers"
         good, bad = int(np.sum(~np.isnan(found.values))), int(found.bad.sum())
         if good >= bad:
-            return "numbers" if good else "nothing"
+            return "nothing" if not good else "numbers" if self._compact(place) is None else "dates"
         return "text" if self.dates(name) is None else "dates"
 
     def is_labels(self, name: str) -> bool:
@@ -190,12 +192,18 @@ class Table:
         if place not in self._numbers:
             options, column = self.options, self._columns[place]
             try:
-                self._numbers[place] = read_numbers(
+                found = read_numbers(
                     column, options.decimal_mark, options.missing_marks, self.layout.delimiter, lambda: self._marks
                 )
             except AmbiguousError as error:
                 got = f"{self._cell(place, error.args[0])}, which may have thousands or three decimals"
                 raise InputError(self.argument, got, "--decimal point or --decimal comma") from None
+            try:
+                self._numbers[place] = with_percent(column, found, options.percent)
+            except AmbiguousError as error:
+                got = f"{self._cell(place, error.args[0])}, which may be a fraction among percentages"
+                expected = "--percent fraction (17% is 0.17) or --percent number (17% is 17)"
+                raise InputError(self.argument, got, expected) from None
         return self._numbers[place]
 
     @functools.cached_property
@@ -203,19 +211,34 @@ class Table:
         return set[str]().union(*(decimal_marks(column[:10_000]) for column in self._columns[:100]))
 
     def dates(self, name: str) -> Dates | None:
-        """The dates or times of a column of text; None if most of its cells have none."""
+        """The dates or times of a column; None if most of its cells have none."""
         place = self._place(name)
         column = self._columns[place]
+        if self.options.dates == "none":
+            return None
+        if compact := self._compact(place):
+            return compact
         if place not in self._dates and is_text(column):
             missing = missing_cells(column, self.options.missing_marks)
             column = without(column, missing)
             try:
                 dated = matches(column[:10_000], r"\d").any()
-                self._dates[place] = read_dates(column, self.options.dates) if dated else None
+                self._dates[place] = read_dates(column, self.options.dates, self.options.first_year) if dated else None
             except AmbiguousError as error:
                 got = f"{self._cell(place, error.args[0])}, where day and month may be in either order"
                 raise InputError(self.argument, got, "--dates dmy or --dates mdy") from None
         return self._dates.get(place)
+
+    def _compact(self, place: int) -> Dates | None:
+        """The dates of a column whose numbers are all like 20240128."""
+        if place not in self._compacts:
+            column, order = self._columns[place], self.options.dates
+            digits = order != "none" and (not is_text(column) or matches(column[:1000], r"^\d{6,14}(?:\.0)?$").any())
+            numbers = self._converted(place) if digits else None
+            found = numbers and numbers.bad.mean() < 0.5 and compact_dates(numbers.values, order)
+            note = "the numbers are read as dates, {} (--dates none keeps them numbers)"
+            self._compacts[place] = Dates(found[0], note=note.format(found[1])) if found else None
+        return self._compacts[place]
 
     def texts(self, name: str) -> list[str]:
         """The cells of a column as text, without color codes, and with accents and spaces in one form."""
@@ -258,6 +281,8 @@ class Table:
         notes: dict[str, list[str]] = {}
         for name, place in places.items():
             columns[name], missing, bad, note = self._column(name, name in texts, name in dates)
+            if list(dates) == [name] and (found := self.dates(name)) and found.clock:  # no other column has the day
+                columns[name], note = past_midnight(columns[name], self.options.midnight)
             if (bad & keep).any() and not skip:
                 wanted = "a date" if name in dates else "a finite number"
                 expected = f"{wanted}; --missing declares a mark of missing values, and {_SKIP}"
@@ -286,6 +311,9 @@ class Table:
             marks = {"", *self.options.missing_marks}
             missing = np.array([word.lower() in marks for word in words], bool)
             return words, missing, np.zeros(len(words), bool), ""
+        if date and (found := self._compact(place)):
+            bad = self._converted(place).bad
+            return found.values, np.isnat(found.values) & ~bad, bad, found.note
         if date and (found := self.dates(name)):
             missing = missing_cells(self._columns[place], self.options.missing_marks)
             return found.values, missing, np.isnat(found.values) & ~missing, found.note
