@@ -10,6 +10,7 @@ import pytest
 
 import fallline
 from fallline.claims.registry import catalog
+from fallline.compat import scipy
 
 BLOCK = re.compile(r"^```pycon\n(.*?)^```", re.DOTALL | re.MULTILINE)
 NUMBER = re.compile(r"-?\d+\.?\d*(?:e[-+]\d+)?")
@@ -32,7 +33,7 @@ def example_of(thing):
 
 EXAMPLES = {
     f"{package.__name__}.{name}": example
-    for package in (fallline, fallline.diagnosis, *(getattr(fallline, name) for name in SUBPACKAGES))
+    for package in (fallline, fallline.diagnosis, scipy, *(getattr(fallline, name) for name in SUBPACKAGES))
     for name in getattr(package, "__all__", ())
     if (example := example_of(getattr(package, name)))
 }

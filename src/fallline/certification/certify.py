@@ -146,6 +146,16 @@ def certify(
 
     **Source:** Kuczyński and Woźniakowski, *Estimating the largest eigenvalue by the power and Lanczos
     algorithms with a random start*, SIAM J. Matrix Anal. Appl. 13 (1992), Theorem 4.2.
+
+    **Example:**
+
+    ```pycon
+    >>> import fallline as fl
+    >>> for x in ([0.0, 0.0], [1.0, 0.0]):
+    ...     print(fl.certify(lambda x: (x[0] ** 2 - 1) ** 2 + x[1] ** 2, x).verdict)
+    strict saddle
+    local minimum
+    ```
     """
     clock = time.perf_counter()
     limits = Limits(key, tolerance, curvature_tolerance, failure_probability, max_hvp, seconds, progress)
@@ -347,6 +357,16 @@ def escape(certificate: Certificate) -> PyTree:
     `certificate.decrease`. Of a PyTorch module it is a copy.
 
     **Raises:** `InputError` where the certificate has no such point.
+
+    **Example:**
+
+    ```pycon
+    >>> import fallline as fl
+    >>> loss = lambda x: (x[0] ** 2 - 1) ** 2 + x[1] ** 2
+    >>> saddle = fl.certify(loss, [0.0, 0.0])
+    >>> print(loss(fl.escape(saddle)) < saddle.value)
+    True
+    ```
     """
     if not isinstance(certificate, Certificate):
         raise InputError("certificate", type(certificate).__name__, "a Certificate from certify")

@@ -79,13 +79,16 @@ def fit(
 
     **Example:**
 
+    ```pycon
+    >>> import fallline as fl
     >>> time, signal = [0, 1, 2, 3, 4, 5], [3.02, 1.31, 0.63, 0.26, 0.13, 0.04]
-    >>> found = fit("a*exp(-k*x)", time, signal)
+    >>> found = fl.fit("a*exp(-k*x)", time, signal)
     >>> print(found.uncertainty)
       a  3.013  ± 0.024
       k  0.811  ± 0.013
     >>> print(found.certificate.verdict, found.derived("log(2)/k"))
     local minimum 0.855 ± 0.014
+    ```
     """
     check_count("steps", steps, 0)
     check_progress(progress)

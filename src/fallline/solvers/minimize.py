@@ -106,6 +106,15 @@ def minimize(
 
     **Raises:** `InputError` before anything is compiled where an argument cannot be used, or where the checkpoint
     belongs to another run; `CheckpointError` where it is damaged.
+
+    **Example:**
+
+    ```pycon
+    >>> import fallline as fl
+    >>> solution = fl.minimize(lambda x: (x[0] ** 2 - 4) ** 2 + (x[1] - 3) ** 2, [1.0, 0.0], upper=2.5)
+    >>> print(solution.x, solution.certificate.verdict)
+    [2.  2.5] local minimum
+    ```
     """
     clock = time.perf_counter()
     check_flag("throw", throw)

@@ -32,6 +32,15 @@ def save(path: str | Path, solution: Solution) -> None:
     **Arguments:** `path` — of the file; `solution` — with a point of arrays in dictionaries, lists and tuples.
 
     **Raises:** `InputError` for anything else, such as a model (save its arrays), and where nothing can be written.
+
+    **Example:**
+
+    ```pycon
+    >>> import fallline as fl
+    >>> fl.save("parabola.fit", fl.minimize(lambda x: (x - 3) ** 2, 0.0))
+    >>> print(fl.load("parabola.fit").x)
+    3.0
+    ```
     """
     if not isinstance(solution, Solution):
         raise InputError("solution", type(solution).__name__, "a Solution")

@@ -200,5 +200,13 @@ def trust_region() -> TrustRegion:
     """The solver that `minimize` uses by default: Newton's method within a trust region.
 
     It needs no settings, leaves strict saddles, and ends where Newton's step changes the value by rounding errors only.
+
+    **Example:**
+
+    ```pycon
+    >>> import fallline as fl
+    >>> print(fl.minimize(lambda x: (x - 3) ** 2, 0.0, fl.trust_region()).x)
+    3.0
+    ```
     """
     return TrustRegion()

@@ -205,10 +205,14 @@ def curve_fit(
 
     **Example:**
 
+    ```pycon
+    >>> import numpy as np
+    >>> from fallline.compat.scipy import curve_fit
     >>> x = np.arange(5.0)
     >>> popt, pcov = curve_fit(lambda x, a, k: a * np.exp(-k * x), x, [3.0, 1.4, 0.6, 0.3, 0.1])
     >>> print(popt.round(2), np.sqrt(np.diag(pcov)).round(2))
     [3.01 0.78] [0.03 0.02]
+    ```
     """
     if "args" in kwargs:
         raise InputError("args", kwargs["args"], "none: give them to the function by a closure or functools.partial")

@@ -70,10 +70,13 @@ def minimize(
 
     **Example:**
 
+    ```pycon
+    >>> from fallline.compat.scipy import minimize
     >>> from scipy.optimize import rosen
     >>> result = minimize(rosen, [0, 0], constraints={"type": "ineq", "fun": lambda x: 1 - x @ x})
     >>> print(result.x.round(4), result.certificate.verdict)
     [0.7864 0.6177] local minimum
+    ```
     """
     if callable(method):
         given = fun, x0, args, method, jac, hess, hessp, bounds, constraints, tol, callback, options
