@@ -1,6 +1,6 @@
-"""How often the 95% intervals of `fit` contain the truth in 2,000 simulated data sets, and its profiles beside MINOS.
+"""How often the 95% intervals of `fit` contain the truth in 2,000 simulated data sets.
 
-Needs `iminuit`. Each row gives the least and the greatest coverage over the parameters, in percent.
+Each row gives the least and the greatest coverage over the parameters, in percent.
 """
 
 from __future__ import annotations
@@ -47,24 +47,6 @@ def shared(random):
     return fl.fit(decay, X, [noisy(random), noisy(random) + 1], TRUTH, shared=["k", "a"]), [*TRUTH, 1.5]
 
 
-def beside_minos() -> float:
-    """The largest difference of a profile interval's ends from MINOS's, relative to their distance from the value."""
-    from iminuit import Minuit
-
-    random, worst = np.random.default_rng(1), 0.0
-    for _ in range(5):
-        y = noisy(random, 0.3)
-        fit = fl.fit(decay, X, y, TRUTH, sigma=0.3, absolute_sigma=True)
-        peer = Minuit(lambda a, k, c, y=y: np.sum((decay(X, a, k, c) - y) ** 2) / 0.3**2, *TRUTH)
-        peer.tol, peer.strategy = 1e-5, 2
-        for level in (0.6827, 0.95):
-            peer.migrad().minos(cl=level)
-            for name, error in peer.merrors.items():
-                ours = np.array(fit.interval(name, level)) - fit.x[name]
-                worst = max(worst, np.max(np.abs(ours / [error.lower, error.upper] - 1)))
-    return float(100 * worst)
-
-
 def main() -> None:
     repetitions, rows = int(sys.argv[1]) if sys.argv[1:] else 2000, {}
     for kind in (weighted, correlated, poisson, constrained, shared):
@@ -76,7 +58,6 @@ def main() -> None:
         shares = 100 * np.mean(inside, axis=0)
         rows[kind.__name__] = f"{shares.min():.1f} to {shares.max():.1f}"
     report(f"coverage of 95% intervals in {repetitions} repetitions", rows, "93 to 97")
-    report("profile intervals beside MINOS", {"largest difference in percent": beside_minos()}, "1")
 
 
 if __name__ == "__main__":

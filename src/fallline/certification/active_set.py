@@ -8,6 +8,7 @@ as A has rows shows that H − σ is positive definite along the constraints, wh
 from __future__ import annotations
 
 import functools
+from typing import Any
 
 import numpy as np
 
