@@ -241,7 +241,7 @@ class Compiled(Function):
         self._approximate = None
         if rows is not None:
             matrix = (rows + rows.T) / 2 if coloring is None else coloring.matrix(rows)
-            inside = np.atleast_1d((x > self._differences.lower) & (x < self._differences.upper))
+            inside = (x > self._differences.lower) & (x < self._differences.upper)
             if not np.isnan(np.sum(rows)) or not _is_lost(submatrix(matrix, inside, inside), self.values(x)):
                 if basis is None:
                     return matrix

@@ -66,7 +66,7 @@ def scaled(a: Matrix, left: Any = None, right: Any = None) -> Matrix:
     return type(a)((np.where(factor != 0, a.data, 0) * factor, a.indices, a.indptr), shape=a.shape)
 
 
-def submatrix(a: Matrix, rows: np.ndarray | None, columns: np.ndarray | None) -> Matrix:
+def submatrix(a: Matrix, rows: Any, columns: Any) -> Matrix:
     """The rows and columns that two masks select; None selects all."""
     if rows is not None and not rows.all():
         a = a[rows] if is_dense(a) else _rows(a)[np.flatnonzero(rows)]
