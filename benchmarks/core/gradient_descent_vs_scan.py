@@ -18,7 +18,7 @@ import optax
 
 import fallline as fl
 from benchmarks.timing import interleaved, profile, report
-from fallline.core.loop import _Run
+from fallline.core.loop import Run
 from fallline.core.setup import prepare
 
 
@@ -63,7 +63,7 @@ def last_finite_point() -> None:
     def run(solver: fl.Solver, keeps: bool) -> None:
         setup = prepare(lambda x: jnp.sum((x * x - 1) ** 2), x0, solver, (), False, 40, None, None, None, None)
         setup = dataclasses.replace(setup, plan=dataclasses.replace(setup.plan, keep_last_finite=keeps))
-        _Run(setup).hosted(time.perf_counter(), None, None, False)
+        Run(setup).hosted(time.perf_counter(), None, None, False)
 
     for factory in (optax.sgd, optax.adam):
         solver = fl.optimizer(factory, learning_rate=1e-3)

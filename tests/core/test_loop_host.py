@@ -191,13 +191,13 @@ def test_divergence_in_a_run_of_many_chunks(name, snapshots, every, lengths, mon
 @pytest.mark.slow
 def test_a_time_limit_does_not_end_the_way_back(clock, monkeypatch):
     """The limit passes after the divergence, while the last steps are taken again."""
-    back = loop._Run._before_loss
+    back = loop.Run._before_loss
 
     def late(*args):
         clock.now += 1000.0
         return back(*args)
 
-    monkeypatch.setattr(loop._Run, "_before_loss", late)
+    monkeypatch.setattr(loop.Run, "_before_loss", late)
     stop = fl.time_limit(500.0)
     solution = fl.minimize(cliff, np.zeros(2, np.float32), sgd(1.0), args=(np.float32(30.5),), stop=stop)
     assert str(solution.status) == "diverged at step 31"
