@@ -66,7 +66,7 @@ def test_a_scene_and_its_units():
     assert np.mean(found.labels == TRUTH) > 0.85  # by one class for all: 0.5
     assert found.probabilities.sum(axis=-1) == pytest.approx(1, abs=1e-5)
     assert found.tested > 5 and found.accuracy > 0.8 and found.useful
-    assert f"{found.accuracy:.1%} of {found.tested} labels" in str(found) and "  sand: " in str(found)
+    assert f"{found.accuracy:.1%} of {found.tested} held-out labels" in str(found) and "  sand: " in str(found)
     for units in (1e-30, 1e6):
         again = freenet(units * IMAGE, LABELS, **GIVEN)
         assert np.mean(again.labels == found.labels) > 0.97

@@ -179,8 +179,7 @@ class Numerical(Function):
             bend = 0.0 if higher <= 20 * rounded else min(higher / signal, 1e6) if signal else 1e6
             error = rounding + bend**2
             factor = (rounding / bend**2) ** (1 / 4 if is_wide else 1 / 3) if bend else max(rounding / 1e-11, 1)
-            if bend > 0.3:  # too long, perhaps across a jump: no later step goes back there
-                factor, longest = min(factor, 0.01), max(step / 4, shortest)
+            factor = min(factor, 0.01) if bend > 0.3 else factor
             better = min(step * min(max(factor, 1e-3), 1e3), longest)
             if error < best[0] or not np.isfinite(best[0]):
                 truncated = signal * bend ** (3 if is_wide else 2)
@@ -188,7 +187,7 @@ class Numerical(Function):
             if error <= _GOOD or 0.2 * step <= max(better, shortest) <= 5 * step:
                 break
             step = better
-        return best[1], min(best[2], longest), best[3]
+        return best[1:]
 
     @functools.cached_property
     def _coloring(self) -> Coloring:
