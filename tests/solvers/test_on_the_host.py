@@ -1,5 +1,7 @@
 """The default solver on the host: precision, derivatives of any kind, bounds, and large problems."""
 
+import sys
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -8,6 +10,7 @@ from scipy import optimize, sparse, special
 from scipy.sparse.linalg import spsolve
 
 import fallline as fl
+from fallline.core.tracing.sparsity_library import sparsity_library
 
 pytestmark = pytest.mark.usefixtures("x32")
 
@@ -157,3 +160,12 @@ def test_a_long_chain_of_nearly_dependent_constraints():
     found = fl.minimize(lambda x, y: jnp.sum((x - y) ** 2), np.zeros(1500), args=(np.sqrt(t),), constraints=bends)
     assert found.certificate.is_minimum and found.steps < 100
     np.testing.assert_allclose(found.x64, np.polyval(np.polyfit(t, np.sqrt(t), 1), t), atol=1e-5)
+
+
+def test_without_the_library_for_sparsity_matrices_are_dense(monkeypatch, request):
+    request.addfinalizer(sparsity_library.cache_clear)
+    sparsity_library.cache_clear()
+    monkeypatch.setitem(sys.modules, "asdex", None)
+    with pytest.warns(UserWarning, match="sparsity is not used"):
+        found = fl.minimize(lambda x: jnp.sum(jnp.cosh(x - 0.25)), np.zeros(213))
+    assert found.certificate.is_minimum and found.x64 == pytest.approx(0.25)

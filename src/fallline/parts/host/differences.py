@@ -11,6 +11,7 @@ from collections.abc import Callable
 
 import numpy as np
 
+from ...core.tracing.sparsity_library import sparsity_library
 from .functions import MOST_DENSE, Function
 from .matrices import Matrix, dense, is_dense
 from .sparsity import Coloring
@@ -50,7 +51,7 @@ class Numerical(Function):
     ):
         self.function, self.lower, self.upper, self.magnitude = function, lower, upper, magnitude
         self.given_jacobian, self.given_curvature, self.given_product = jacobian, curvature, product
-        self.pattern, self.is_scalar = pattern, is_scalar
+        self.pattern, self.is_scalar = None if pattern is None or not sparsity_library() else pattern, is_scalar
         self.is_approximate = curvature is None and product is None
         self.steps = np.zeros(len(lower))  # 0 until they are measured
         self._errors, self._noise = np.zeros(len(lower)), 0.0
@@ -257,7 +258,7 @@ class Numerical(Function):
             whole = float(np.linalg.norm(self.values(x)) + self.magnitude + np.median(effects * np.abs(x)))
             sizes = np.fmin(sizes, whole / effects) if whole else sizes
         steps = stretch * _EPS ** (1 / 3 if is_exact else 1 / 4) * sizes
-        if basis is None and not is_dense(jacobian):
+        if basis is None and not is_dense(jacobian) and sparsity_library():
             coloring = Coloring.of_hessian(abs(jacobian).T @ abs(jacobian))
             return coloring.matrix(np.array([self._slope_change(x, weights, v, steps) for v in coloring.seeds]))
         columns = np.eye(len(x)) if basis is None else basis

@@ -9,6 +9,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from ...core.tracing.sparsity_library import sparsity_library
 from .matrices import Matrix
 
 __all__ = ["Coloring", "detected"]
@@ -16,9 +17,10 @@ __all__ = ["Coloring", "detected"]
 
 def detected(function: Callable[[Any], Any], x: np.ndarray) -> Matrix | None:
     """The pattern of the Jacobian of a JAX function at all points; None where its program cannot be read."""
-    import asdex
     from scipy import sparse
 
+    if (asdex := sparsity_library()) is None:
+        return None
     try:
         found = asdex.jacobian_sparsity(function, x)
     except Exception:  # an operation that asdex does not know; errors of the function itself have shown before
@@ -33,9 +35,9 @@ class Coloring:
     """
 
     def __init__(self, pattern: Matrix, color: Callable[[Any], Any]):
-        import asdex
         from scipy import sparse
 
+        asdex = sparsity_library()
         self.pattern = sparse.csr_array(pattern)
         self.pattern.sum_duplicates()
         rows = np.repeat(np.arange(pattern.shape[0], dtype=np.int32), np.diff(self.pattern.indptr))
@@ -57,8 +59,7 @@ class Coloring:
 
         Only one is tried: beside a dense column, coloring the rows takes time quadratic in their number.
         """
-        import asdex
-
+        asdex = sparsity_library()
         in_column, in_row = ((pattern != 0).sum(axis=axis).max() for axis in (0, 1))
         mode = "fwd" if by_columns or in_row <= in_column else "rev"
         return Coloring(pattern, lambda found: asdex.jacobian_coloring_from_sparsity(found, mode=mode))
@@ -66,8 +67,7 @@ class Coloring:
     @staticmethod
     def of_hessian(pattern: Matrix) -> Coloring:
         """The star coloring of a symmetric pattern."""
-        import asdex
-
+        asdex = sparsity_library()
         return Coloring(pattern + pattern.T, asdex.hessian_coloring_from_sparsity)
 
     def matrix(self, products: np.ndarray) -> Matrix:
