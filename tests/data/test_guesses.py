@@ -124,3 +124,8 @@ def test_percentages_beside_plain_numbers(read):
         np.testing.assert_allclose(read(column("17% 0.19 21%"), percent=percent).numbers("x"), expected)
     assert "17% is 17 (--percent" in str(read(column("17% 19 21%")).select(["x"]).reading)
     assert not read(column("17% 0 21%")).select(["x"]).reading.notes
+
+
+def test_two_columns_of_times_past_midnight_get_a_note(read):
+    table = read("start,end\n21:00,22:00\n23:00,00:00\n01:00,02:00\n")
+    assert "add their dates" in str(table.select(dates=["start", "end"])[2])

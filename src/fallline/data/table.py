@@ -281,8 +281,12 @@ class Table:
         notes: dict[str, list[str]] = {}
         for name, place in places.items():
             columns[name], missing, bad, note = self._column(name, name in texts, name in dates)
-            if list(dates) == [name] and (found := self.dates(name)) and found.clock:  # no other column has the day
-                columns[name], note = past_midnight(columns[name], self.options.midnight)
+            if name in dates and all((found := self.dates(other)) and found.clock for other in dates):  # none has a day
+                moved, note = past_midnight(columns[name], self.options.midnight)
+                if len(dates) == 1:
+                    columns[name] = moved
+                elif note or self.options.midnight:
+                    note = "several columns of times are read as of one day; add their dates if they pass midnight"
             if (bad & keep).any() and not skip:
                 wanted = "a date" if name in dates else "a finite number"
                 expected = f"{wanted}; --missing declares a mark of missing values, and {_SKIP}"
