@@ -29,24 +29,11 @@ def with_ipopt(f, c, x0):
     """The point where IPOPT ends, and its steps."""
     import casadi as ca
 
-    class Traced(ca.Callback):
-        """A function of JAX, with the names and sparsities of what it takes and gives."""
+    from benchmarks.solvers.casadi_callback import Given
 
-        def __init__(self, function, takes, gives):
-            super().__init__()
-            self.function, self.takes, self.gives = jax.jit(function), list(takes.items()), list(gives.items())
-            self.construct("traced")
-
-        get_n_in = lambda self: len(self.takes)  # noqa: E731
-        get_n_out = lambda self: len(self.gives)  # noqa: E731
-        get_name_in = lambda self, i: self.takes[i][0]  # noqa: E731
-        get_name_out = lambda self, i: self.gives[i][0]  # noqa: E731
-        get_sparsity_in = lambda self, i: self.takes[i][1]  # noqa: E731
-        get_sparsity_out = lambda self, i: self.gives[i][1]  # noqa: E731
-
-        def eval(self, given):
-            found = self.function(*(np.asarray(a, float).reshape(-1) for a in given))
-            return [ca.project(ca.DM(np.asarray(a)), shape) for a, (_, shape) in zip(found, self.gives, strict=True)]
+    def traced(function, takes, gives):
+        compiled = jax.jit(function)
+        return Given(lambda *arrays: map(np.asarray, compiled(*arrays)), takes, gives)
 
     def curvature(x, _, weight, multipliers):
         return (jax.hessian(lambda x: weight[0] * f(x) + multipliers @ c(x))(x),)
@@ -55,13 +42,13 @@ def with_ipopt(f, c, x0):
     dense, point = ca.Sparsity.dense, {"x": ca.Sparsity.dense(n), "p": ca.Sparsity.dense(0, 1)}
     value, rows = {"f": dense(1)}, {"g": dense(m)}
     parts = {
-        "grad_f": Traced(lambda x, _: jax.value_and_grad(f)(x), point, value | {"slope": dense(n)}),
-        "jac_g": Traced(lambda x, _: (c(x), jax.jacobian(c)(x)), point, rows | {"jacobian": dense(m, n)}),
-        "hess_lag": Traced(
+        "grad_f": traced(lambda x, _: jax.value_and_grad(f)(x), point, value | {"slope": dense(n)}),
+        "jac_g": traced(lambda x, _: (c(x), jax.jacobian(c)(x)), point, rows | {"jacobian": dense(m, n)}),
+        "hess_lag": traced(
             curvature, point | {"weight": dense(1), "multipliers": dense(m)}, {"hessian": ca.Sparsity.upper(n)}
         ),
     }
-    every = Traced(lambda x, _: (f(x), c(x)), point, value | rows)
+    every = traced(lambda x, _: (f(x), c(x)), point, value | rows)
     quiet = {"ipopt.print_level": 0, "print_time": 0, "ipopt.sb": "yes", "no_nlp_grad": True}
     solve = ca.nlpsol("solve", "ipopt", every, quiet | parts)
     found = solve(x0=x0, lbg=0, ubg=0)

@@ -55,6 +55,7 @@ def with_ipopt(given):
     import casadi as ca
     from scipy import sparse
 
+    from benchmarks.solvers.casadi_callback import Given
     from fallline.solvers.preparation import Statement
 
     host = Statement(**given).on_host()
@@ -77,33 +78,6 @@ def with_ipopt(given):
         near = [host.inside(x0 + width * random.uniform(-0.5, 0.5, n)) for _ in range(12)]
         found = sparse.csc_array(sum(1.0 * (matrix_at(x) != 0) for x in near)).sorted_indices()
         return ca.Sparsity(*found.shape, found.indptr.tolist(), found.indices.tolist())
-
-    class Given(ca.Callback):
-        """A function of NumPy, with the names and sparsities of what it takes and gives."""
-
-        def __init__(self, function, takes, gives):
-            super().__init__()
-            self.function, self.takes, self.gives = function, list(takes.items()), list(gives.items())
-            self.places = [tuple(map(np.array, shape.get_triplet())) for shape in gives.values()]
-            self.construct("given")
-
-        get_n_in = lambda self: len(self.takes)  # noqa: E731
-        get_n_out = lambda self: len(self.gives)  # noqa: E731
-        get_name_in = lambda self, i: self.takes[i][0]  # noqa: E731
-        get_name_out = lambda self, i: self.gives[i][0]  # noqa: E731
-        get_sparsity_in = lambda self, i: self.takes[i][1]  # noqa: E731
-        get_sparsity_out = lambda self, i: self.gives[i][1]  # noqa: E731
-        has_eval_buffer = lambda self: True  # noqa: E731
-
-        def eval_buffer(self, taken, made):
-            arrays = [
-                np.zeros(s.nnz()) if a is None else np.frombuffer(a).copy()
-                for a, (_, s) in zip(taken, self.takes, strict=True)
-            ]
-            for found, places, target in zip(self.function(*arrays), self.places, made, strict=True):
-                if target is not None and len(places[0]):
-                    np.frombuffer(target)[:] = found[places] if sparse.issparse(found) else found
-            return 0
 
     dense = ca.Sparsity.dense
     point, value, limits = {"x": dense(n), "p": dense(0, 1)}, {"f": dense(1)}, {"g": dense(m, 1)}
