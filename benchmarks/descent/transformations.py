@@ -65,7 +65,7 @@ def stepper(update, g):
 
 def langevin(examples):
     """SGLD's step, and its floor."""
-    update = fl.inference.sgld(1e-3, clip=1.0, seed=0)
+    update = fl.inference.sgld(1e-3, clip=1.0, key=0)
 
     @functools.partial(jax.jit, donate_argnums=(0, 1))
     def step(x, state, g, examples):

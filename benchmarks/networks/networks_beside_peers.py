@@ -80,7 +80,7 @@ def attack() -> None:
     model = foolbox.JAXModel(jax.jit(lambda x: network(x)), bounds=(0, 1))
     ascent = foolbox.attacks.LinfPGD(rel_stepsize=2.5 / 40, steps=40, random_start=False)
     runs = {
-        "ours": lambda: jax.block_until_ready(worst_inputs(loss, rows, radius, box=(0, 1))[0]),
+        "ours": lambda: jax.block_until_ready(worst_inputs(loss, rows, radius, lower=0, upper=1)[0]),
         "foolbox": lambda: jax.block_until_ready(ascent.run(model, rows, labels, epsilon=radius)),
     }
     seconds = least(runs)

@@ -78,7 +78,7 @@ def ours(truth: np.ndarray, mask: np.ndarray, method: Any, psd: bool, init: str 
 
     def run(tolerance: float) -> tuple[np.ndarray, np.ndarray, int]:
         found = matrix_completion(
-            i, j, values, (N, N), RANK, method=method, psd=psd, init=init, steps=CAP, stop=fl.gradient_norm(tolerance)
+            i, j, values, (N, N), RANK, method=method, psd=psd, x0=init, steps=CAP, stop=fl.gradient_norm(tolerance)
         )
         left, right = found.x if isinstance(found.x, Factors) else (found.x, found.x)
         return np.asarray(left), np.asarray(right), int(found.steps)

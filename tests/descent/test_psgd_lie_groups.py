@@ -80,7 +80,7 @@ def test_a_function_chooses_groups_and_more_axes_are_a_matrix(x64):
 
 def test_fisher_adds_damping_times_a_new_vector_in_each_step(x64):
     """h = g + δv: with zero gradients h/δ = v, and P g is that of Newton with v and δv."""
-    fisher = scale_by_psgd("fisher", Diagonal(), step=0.3, damping=0.5, seed=3)
+    fisher = scale_by_psgd("fisher", Diagonal(), step=0.3, damping=0.5, key=3)
     zero, start = jnp.zeros(40), fisher.init(jnp.zeros(40))
     state = jax.jit(lambda s: jax.lax.fori_loop(0, 2000, lambda _, s: fisher.update(zero, s)[1], s))(start)
     np.testing.assert_allclose(jnp.square(state.fits[0][0]), 1 / 0.5, rtol=1e-6)  # P = (δ²)^{-1/2}
@@ -125,7 +125,7 @@ def test_clipping_is_of_all_leaves_together(x64):
 
 @pytest.mark.slow
 def test_with_a_probability_the_fit_moves_in_that_share_of_the_steps(x64):
-    update = scale_by_psgd(group=Diagonal(), probability=0.3, seed=1)
+    update = scale_by_psgd(group=Diagonal(), probability=0.3, key=1)
     state, moved = update.init(jnp.zeros(2)), 0
     step = jax.jit(update.update)
     for i in range(200):
@@ -188,7 +188,7 @@ def test_both_types_on_every_group_lower_a_badly_scaled_loss(x64, name, curvatur
         ({"probability": 1.5}, "probability: got 1.5"),
         ({"group": 3}, "group: got int"),
         ({"whole": True}, "group: got None; expected a group of vectors"),
-        ({"seed": 0.5}, "key: got float"),
+        ({"key": 0.5}, "key: got float"),
     ],
 )
 def test_bad_input(options, said):

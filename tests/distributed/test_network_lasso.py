@@ -41,7 +41,7 @@ def test_the_path_goes_from_the_separate_models_to_the_pooled_one(kind, features
     draw, loss = np.random.default_rng(0), linear_loss(kind, ridge=1.0, outliers=0.33)
     parts = [(draw.normal(size=(n, features)) + 1, np.arange(n) % 2.0) for n in (7, 9, 11, 13)]
     problem = Clients(loss, [X for X, _ in parts] if kind == "one-class" else parts)
-    separate, pooled = network_lasso_path(problem, np.zeros(features + 1), [0, 20], PATH, tolerance=1e-7, rounds=20000)
+    separate, pooled = network_lasso_path(problem, np.zeros(features + 1), [0, 20], PATH, tolerance=1e-7, steps=20000)
     own = np.array([fitted(kind, [part]) for part in parts])
     np.testing.assert_allclose(separate.x[:, :-1], own[:, :-1], atol=1e-3)  # a hinge may have many best offsets
     assert separate.value == pytest.approx(float(problem.personal_values(own).sum()), rel=1e-5)
@@ -62,7 +62,7 @@ def test_with_the_logarithm_they_move_less(x32):
     np.testing.assert_allclose(found.x["at"][:, 0] / 0.6, np.repeat([0.1 + shift, 5.1 - shift], 2), atol=2e-3)
     assert found.value == pytest.approx(0.02 + 2 * shift**2 + np.log(6 - 2 * shift), rel=1e-4)
     with pytest.warns(UserWarning, match="did not converge for the strengths 1 "):
-        network_lasso_path(Clients(distance, POINTS), {"at": np.zeros(2)}, [1], PATH, log_scale=1.0, rounds=2)
+        network_lasso_path(Clients(distance, POINTS), {"at": np.zeros(2)}, [1], PATH, log_scale=1.0, steps=2)
 
 
 def test_an_edge_finds_the_global_minimum_of_its_non_convex_problem():
@@ -88,7 +88,7 @@ def test_bad_input(word, call):
 
 
 def test_features_such_as_a_year_or_an_income_and_labels_from_1_give_no_false_answer(x32):
-    draw, options = np.random.default_rng(0), {"method": network_lasso(0), "held_out": 0, "rounds": 500}
+    draw, options = np.random.default_rng(0), {"method": network_lasso(0), "held_out": 0, "steps": 500}
     parts = [(X := draw.normal(size=(n, 3)), X @ [1, -2, 3] + 0.1 * draw.normal(size=n)) for n in (20, 30, 40)]
     found = train(linear_loss(), np.zeros(4), [(X + np.array([2000, 0, 0]), y) for X, y in parts], **options)
     np.testing.assert_allclose(found.x[:, :3], [Ridge(0).fit(*part).coef_ for part in parts], atol=0.02)

@@ -26,7 +26,7 @@ def test_any_adversary_meets_the_current_local_model(regressions):
 @pytest.mark.slow
 @pytest.mark.parametrize(("radius", "worst"), [(0.0, [0.9, 0.5]), (0.2, [1.0, 0.3])])
 def test_the_default_adversary_goes_to_the_corner_of_ball_and_box(radius, worst):
-    method = fed_adversarial(0.1, radius, box=(0, 1), local_steps=1)
+    method = fed_adversarial(0.1, radius, lower=0, upper=1, local_steps=1)
     fit = train(product, np.array([1.0, -1.0]), [np.array([[0.9, 0.5]])], method, rounds=1)
     assert_allclose(fit.x, [1, -1] - 0.1 * np.array(worst), rtol=1e-6)
 

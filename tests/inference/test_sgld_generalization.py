@@ -54,7 +54,7 @@ def batches_of(dtype, steps=6, scale=3.0):
 
 def test_the_data_enter_sgld_as_clipped_gradients_times_the_learning_rate(dtype):
     batches, rate = batches_of(dtype), lambda t: 0.5 / (t + 1)
-    (points, _), (noise, _) = (run(sgld(rate, 1.5, seed=3), b) for b in (batches, 0 * batches))
+    (points, _), (noise, _) = (run(sgld(rate, 1.5, key=3), b) for b in (batches, 0 * batches))
     expected = -np.cumsum([0.5 / (t + 1) * clipped_by_hand(rows, 1.5) for t, rows in enumerate(batches)], axis=0)
     np.testing.assert_allclose(points - noise, expected, atol=40 * np.finfo(dtype).eps)
 
@@ -62,7 +62,7 @@ def test_the_data_enter_sgld_as_clipped_gradients_times_the_learning_rate(dtype)
 @pytest.mark.slow
 def test_the_data_enter_sghmc_through_the_velocity(dtype):
     batches, rate, friction = batches_of(dtype), 0.2, 0.3
-    (points, _), (noise, _) = (run(sghmc(rate, 1.5, friction=friction, seed=3), b) for b in (batches, 0 * batches))
+    (points, _), (noise, _) = (run(sghmc(rate, 1.5, friction=friction, key=3), b) for b in (batches, 0 * batches))
     x, v, expected = np.zeros(5), np.zeros(5), []
     for rows in batches:
         v = (1 - friction) * v - rate * clipped_by_hand(rows, 1.5)
@@ -84,7 +84,7 @@ def test_the_data_enter_sghmc_through_the_velocity(dtype):
 )
 def test_the_noise_of_sgld_has_the_level_of_the_temperature(options, sigma):
     like = jnp.zeros(20_000)
-    update = sgld(0.3, 1.0, seed=1, **options)
+    update = sgld(0.3, 1.0, key=1, **options)
     three = jnp.stack([like] * 3)
     first, state = update.update(like, update.init(like), per_example_gradients=three)
     second, _ = update.update(like, state, per_example_gradients=three)
@@ -97,21 +97,21 @@ def test_the_noise_of_sgld_has_the_level_of_the_temperature(options, sigma):
 @pytest.mark.slow
 def test_the_noise_of_sghmc_is_on_velocity_and_position_at_the_same_level():
     like = jnp.zeros(20_000)
-    update = sghmc(0.3, 1.0, friction=0.2, temperature=0.6, seed=1)
+    update = sghmc(0.3, 1.0, friction=0.2, temperature=0.6, key=1)
     steps, state = update.update(like, update.init(like), per_example_gradients=like[None])
     sigma = np.sqrt(2 * 0.2 * 0.3 * 0.6)
     position = np.asarray(steps - state.velocity)
     for noise in (state.velocity, position):
         assert np.std(noise) == pytest.approx(sigma, rel=6 / np.sqrt(2 * like.size))
     assert abs(np.corrcoef(state.velocity, position)[0, 1]) < 6 / np.sqrt(like.size)
-    default = sghmc(0.3, 1.0, friction=0.2, seed=1)
+    default = sghmc(0.3, 1.0, friction=0.2, key=1)
     velocity = default.update(like, default.init(like), per_example_gradients=jnp.stack([like] * 3))[1].velocity
     assert np.std(velocity) == pytest.approx(np.sqrt(2 * 0.2 * 0.3 / 3), rel=6 / np.sqrt(2 * like.size))
 
 
 def test_seeds_and_keys():
     batches = batches_of(np.float32, steps=2)
-    first, again, key, other = (run(sgld(0.1, 1.0, seed=s), batches)[0] for s in (7, 7, jax.random.key(7), 8))
+    first, again, key, other = (run(sgld(0.1, 1.0, key=s), batches)[0] for s in (7, 7, jax.random.key(7), 8))
     np.testing.assert_array_equal(first, again)
     np.testing.assert_array_equal(first, key)
     assert np.abs(first - other).max() > 1e-2
@@ -135,7 +135,7 @@ def test_bfloat16_is_clipped_in_float32_and_comes_back_in_its_dtype():
     mean = clipped_mean(gradients, 1.0)
     assert mean.dtype == jnp.float32
     np.testing.assert_allclose(mean, 0.5, rtol=1e-6)
-    for update in (sgld(0.1, 1.0, seed=0), sghmc(0.1, 1.0, seed=0)):
+    for update in (sgld(0.1, 1.0, key=0), sghmc(0.1, 1.0, key=0)):
         steps, state = update.update(like, update.init(like), per_example_gradients=gradients)
         assert steps.dtype == jnp.bfloat16 and state.account.information.dtype == jnp.float32
         assert jax.tree.map(jnp.result_type, state) == jax.tree.map(jnp.result_type, update.init(like))
@@ -149,7 +149,7 @@ def test_what_is_not_finite_stays_so(bad):
     mean = clipped_mean(as_tree(gradients), 1.0)
     assert np.isnan(mean["a"][0])
     # Nor is it hidden where only the mean gradient has it.
-    for update in (sgld(0.1, 1.0, seed=0), sghmc(0.1, 1.0, seed=0)):
+    for update in (sgld(0.1, 1.0, key=0), sghmc(0.1, 1.0, key=0)):
         spoiled = jnp.array([0.0, bad])
         steps, _ = update.update(spoiled, update.init(spoiled), per_example_gradients=jnp.zeros((2, 2)))
         assert np.isnan(steps[1]) == (not np.isfinite(bad)) and np.isfinite(steps[0])
@@ -174,8 +174,8 @@ def test_the_account_in_the_state_is_the_sum_over_the_steps(dtype):
     rates, d, clip = 0.5 / np.arange(1, 7), 5, 1.5
     power = (rates * clip) ** 2 / (2 * rates * 0.02)
     for update, scale in (
-        (sgld(lambda t: 0.5 / (t + 1), clip, temperature=0.02, seed=0), 1.0),
-        (sghmc(lambda t: 0.5 / (t + 1), clip, temperature=0.02, friction=0.25, seed=0), 4.0),
+        (sgld(lambda t: 0.5 / (t + 1), clip, temperature=0.02, key=0), 1.0),
+        (sghmc(lambda t: 0.5 / (t + 1), clip, temperature=0.02, friction=0.25, key=0), 4.0),
     ):
         _, state = run(update, batches_of(dtype))
         close = {"rtol": 20 * np.finfo(dtype).eps}
@@ -243,7 +243,7 @@ def test_a_step_of_sghmc_tells_what_one_of_sgld_does():
     exact = 0.5 * (np.linalg.slogdet(noise + (eta * clip) ** 2)[1] - np.linalg.slogdet(noise)[1])
     told = sgld_generalization(eta, sigma, clip=clip, dimension=1, examples=1, steps=1)
     assert told.information[0] == pytest.approx(exact, rel=1e-12)
-    state = run(sghmc(eta, clip, noise=sigma, seed=0), batches_of(np.float32, steps=1))[1]
+    state = run(sghmc(eta, clip, noise=sigma, key=0), batches_of(np.float32, steps=1))[1]
     assert float(state.account.linear) == pytest.approx((eta * clip / sigma) ** 2 / 2, rel=1e-6)
 
 
@@ -269,7 +269,7 @@ def test_vacuous_bounds_are_flagged():
     # A loss of a range of 4, R = 2, has the same steps without a statement.
     wide = sgld_generalization(1.0, 0.1, clip=1.0, dimension=1000, examples=100, steps=20, sub_gaussian=2.0)
     assert wide.vacuous_from == first
-    update = sgld(1.0, 1.0, noise=0.1, seed=0)
+    update = sgld(1.0, 1.0, noise=0.1, key=0)
     _, state = run(update, batches_of(np.float32, steps=2))
     assert bool(running_bound(state, examples=1).vacuous) and not bool(running_bound(state, examples=10**4).vacuous)
 
@@ -299,7 +299,7 @@ def test_it_composes_with_optax():
     np.testing.assert_allclose(as_row(twice), 2 * as_row(steps), rtol=1e-6)
     assert float(running_bound(state, examples=10).bound) == pytest.approx(np.sqrt(0.05 * 5 / 2 * np.log1p(0.02)))
 
-    injected = optax.inject_hyperparams(sgld)(learning_rate=0.1, clip=1.0, temperature=0.5, seed=0)
+    injected = optax.inject_hyperparams(sgld)(learning_rate=0.1, clip=1.0, temperature=0.5, key=0)
     same, _ = injected.update(x, injected.init(x), x, per_example_gradients=g)
     np.testing.assert_allclose(as_row(same), as_row(steps), rtol=1e-6)
 
@@ -312,7 +312,7 @@ def test_it_composes_with_optax():
     assert float(running_bound(state, examples=10).bound) == 0.0
 
     split = optax.multi_transform(
-        {"cold": sgld(0.1, 1.0, noise=0.2, seed=0), "hot": sghmc(0.1, 1.0, noise=0.4, seed=1)},
+        {"cold": sgld(0.1, 1.0, noise=0.2, key=0), "hot": sghmc(0.1, 1.0, noise=0.4, key=1)},
         {"a": "cold", "b": "hot"},
         mask_compatible_extra_args=True,
     )
@@ -334,7 +334,7 @@ def test_chains_of_a_sampler_by_vmap():
     like, g = jnp.zeros(5), jnp.asarray(batches_of(np.float32)[0])
 
     def one(key):
-        update = sgld(0.1, 1.0, seed=key)
+        update = sgld(0.1, 1.0, key=key)
         return update.update(like, update.init(like), per_example_gradients=g)[0]
 
     keys = jax.random.split(jax.random.key(0), 3)
@@ -354,8 +354,8 @@ BAD = [
     ({"noise": 0.0}, "noise: got 0.0"),
     ({"noise": -0.1}, "noise: got -0.1"),
     ({"noise": 0.1, "temperature": 0.5}, "noise: got 0.1; expected either"),
-    ({"seed": None}, "key: got None"),
-    ({"seed": "a"}, "key: got str"),
+    ({"key": None}, "key: got None"),
+    ({"key": "a"}, "key: got str"),
 ]
 
 
@@ -363,20 +363,20 @@ BAD = [
 def test_bad_numbers(options, words):
     for factory in (sgld, sghmc):
         with pytest.raises(fl.InputError, match=words):
-            factory(**{"learning_rate": 0.1, "clip": 1.0, "seed": 0, **options})
+            factory(**{"learning_rate": 0.1, "clip": 1.0, "key": 0, **options})
 
 
 @pytest.mark.parametrize("friction", [0.0, -0.1, 1.5])
 def test_bad_friction(friction):
     with pytest.raises(fl.InputError, match=f"friction: got {friction}"):
-        sghmc(0.1, 1.0, friction=friction, seed=0)
-    assert sghmc(0.1, 1.0, friction=1.0, seed=0)
+        sghmc(0.1, 1.0, friction=friction, key=0)
+    assert sghmc(0.1, 1.0, friction=1.0, key=0)
 
 
 @pytest.mark.parametrize("factory", [sgld, sghmc])
 def test_gradients_of_examples_that_are_missing_or_of_another_structure(factory):
     x = jnp.zeros(3)
-    update = factory(0.1, 1.0, seed=0)
+    update = factory(0.1, 1.0, key=0)
     with pytest.raises(fl.InputError, match="per_example_gradients: got None"):
         update.update(x, update.init(x), x)
     with pytest.raises(fl.InputError, match="per_example_gradients"):
@@ -388,7 +388,7 @@ def test_gradients_of_examples_that_are_missing_or_of_another_structure(factory)
 @pytest.mark.parametrize("params", [jnp.ones(2, jnp.int32), jnp.ones(2, jnp.complex64)])
 def test_parameters_that_are_not_real(params):
     with pytest.raises(fl.InputError, match="params: got"):
-        sgld(0.1, 1.0, seed=0).init(params)
+        sgld(0.1, 1.0, key=0).init(params)
 
 
 PLAN = {"learning_rate": 0.1, "noise": 0.1, "clip": 1.0, "dimension": 3, "examples": 10, "steps": 4}
@@ -423,7 +423,7 @@ def test_bad_plans(options, words):
 def test_other_bad_input():
     with pytest.raises(fl.InputError, match="state: got"):
         running_bound(optax.adam(0.1).init(jnp.zeros(2)), examples=10)
-    state = sgld(0.1, 1.0, seed=0).init(jnp.zeros(2))
+    state = sgld(0.1, 1.0, key=0).init(jnp.zeros(2))
     with pytest.raises(fl.InputError, match="examples: got 0"):
         running_bound(state, examples=0)
     with pytest.raises(fl.InputError, match="sub_gaussian: got -1"):

@@ -22,7 +22,7 @@ def test_gradient_descent_ends_at_the_least_norm(x64):
     np.testing.assert_allclose(found.x, np.linalg.pinv(X) @ Y, rtol=1e-10)
     start = np.sin(np.arange(12.0))
     nearest = start + np.linalg.pinv(X) @ (Y - X @ start)
-    np.testing.assert_allclose(implicit_bias(X, Y, start=start).x, nearest, rtol=1e-10)
+    np.testing.assert_allclose(implicit_bias(X, Y, x0=start).x, nearest, rtol=1e-10)
     twice = implicit_bias(np.vstack([X, X]), np.append(Y, Y)).x  # dependent rows
     np.testing.assert_allclose(twice, found.x, rtol=1e-10)
 
@@ -140,7 +140,7 @@ def test_small_starts_tend_to_the_least_sum(x64):
         (lambda: implicit_bias(X, Y, Entropy(), 0.5), "params: got entries that sum to 6"),
         (lambda: largest_margin([[1.0], [2.0]], [1, 0]), "labels: got classes that are not separable"),
         (lambda: largest_margin(X, np.ones(5)), "labels: got 1 different values"),
-        (lambda: implicit_bias(X, Y, start=np.ones(3)), r"start: got .*\[3\]; expected a number or .*\(12,\)"),
+        (lambda: implicit_bias(X, Y, x0=np.ones(3)), r"x0: got .*\[3\]; expected a number or .*\(12,\)"),
         (lambda: largest_margin(X, [0, 0, 0, 0, np.nan]), "labels: got 2 different values with NaN"),
         (lambda: quadratic_network(X, Y, 0), "units: got 0"),
     ],

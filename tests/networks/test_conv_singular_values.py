@@ -72,7 +72,7 @@ def test_a_kernel_below_the_bound_stays_as_it_is(x64):
 def test_rounds_come_closer_to_the_bound_and_enforcing_keeps_it(x64):
     kernel = RNG.standard_normal((3, 3, 16, 16))
     bound = float(conv_singular_values(kernel, (8, 8))[0]) / 2
-    clipped = [clip_conv_norm(kernel, (8, 8), bound, rounds=rounds) for rounds in (1, 5, 30)]
+    clipped = [clip_conv_norm(kernel, (8, 8), bound, steps=rounds) for rounds in (1, 5, 30)]
     first, fifth, last = (float(conv_singular_values(one, (8, 8))[0]) / bound for one in clipped)
     assert first > 1.05 * fifth and fifth > 1.02 * last and 1 < last < 1.02
     enforced = conv_singular_values(clip_conv_norm(kernel, (8, 8), bound, enforce=True), (8, 8))
@@ -107,7 +107,7 @@ def test_what_cannot_be_used_is_refused(call, words):
 def test_dykstra_ends_nearer_than_alternating(x64):
     kernel = RNG.standard_normal((3, 3, 4, 4))
     bound = float(conv_singular_values(kernel, (6, 6))[0]) / 2
-    plain, dykstra = (clip_conv_norm(kernel, (6, 6), bound, rounds=200, dykstra=flag) for flag in (False, True))
+    plain, dykstra = (clip_conv_norm(kernel, (6, 6), bound, steps=200, dykstra=flag) for flag in (False, True))
     for found in (plain, dykstra):
         assert float(conv_singular_values(found, (6, 6))[0]) == pytest.approx(bound, rel=0.01)
     assert np.linalg.norm(dykstra - kernel) < 0.995 * np.linalg.norm(plain - kernel)

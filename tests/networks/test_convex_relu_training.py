@@ -130,7 +130,7 @@ def test_the_hinge_reaches_its_bound_on_random_labels():
 
 
 def test_errors_name_the_start():
-    with pytest.raises(fl.InputError, match="^start: got a network with the operation 'exp'"):
+    with pytest.raises(fl.InputError, match="^x0: got a network with the operation 'exp'"):
         convex_relu(X, LABELS, jnp.exp)
 
 

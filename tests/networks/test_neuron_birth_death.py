@@ -25,7 +25,7 @@ ALWAYS = 1e9
 def compiled(variant):
     @jax.jit
     def step(gradient, rate, quench, seed):
-        update = birth_death(optax.adam(1e-3), AXES, variant=variant, rate=rate, quench=quench, seed=seed)
+        update = birth_death(optax.adam(1e-3), AXES, variant=variant, rate=rate, quench=quench, key=seed)
         steps, state = update.update(gradient, update.init(PARAMS), PARAMS)
         return optax.apply_updates(PARAMS, steps), state
 

@@ -53,7 +53,7 @@ def test_models_train_in_the_loops_of_their_libraries():
         scores = jax.vmap(model)(x)
         return jnp.mean(optax.softmax_cross_entropy_with_integer_labels(scores, y))
 
-    robust = adversarial(loss, 0.05, steps=2, box=(0, 1))
+    robust = adversarial(loss, 0.05, steps=2, lower=0, upper=1)
     first, second = eqx.nn.Linear(3, 2, key=jax.random.key(0)), nnx.Linear(3, 2, rngs=nnx.Rngs(0))
     value, slope = eqx.filter_jit(eqx.filter_value_and_grad(robust))(first, x, y)
     assert value > loss(first, x, y) and jnp.any(slope.weight != 0)
@@ -63,7 +63,7 @@ def test_models_train_in_the_loops_of_their_libraries():
 
 @pytest.mark.slow
 def test_inputs_outside_of_the_box_are_refused_and_have_no_loss_in_compiled_code(x64):
-    robust = adversarial(losses, 0.1, box=(0, 1))
+    robust = adversarial(losses, 0.1, lower=0, upper=1)
     outside = X.copy()
     outside[1] *= 255
     with pytest.raises(fl.InputError, match="x: got values from .* expected values in the box"):

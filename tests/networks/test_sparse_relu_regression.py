@@ -88,16 +88,16 @@ def test_what_has_no_taylor_polynomials_is_refused():
 
 @pytest.mark.parametrize("start", [[], [1.0], [(np.ones((2, 4)), None), (np.ones((1, 3)), None)]])
 def test_a_malformed_list_is_named_as_the_start(start):
-    with pytest.raises(fl.InputError, match="^start") as caught:
-        sparse_relu(X, X[:, 0], start=start)
-    assert caught.value.argument.startswith("start")
+    with pytest.raises(fl.InputError, match="^x0") as caught:
+        sparse_relu(X, X[:, 0], x0=start)
+    assert caught.value.argument.startswith("x0")
 
 
 @pytest.mark.slow
 def test_a_fit_in_any_units_comes_back_as_the_model_that_it_began_with():
     y = np.abs(X[:, 0]) + X[:, 1]
     start = eqx.nn.MLP(4, 1, 12, 1, key=jax.random.key(0))
-    found = sparse_relu(1e3 * X, 1e-3 * y, start=start, nonzeros=60, starts=2, steps=800)
+    found = sparse_relu(1e3 * X, 1e-3 * y, x0=start, nonzeros=60, starts=2, steps=800)
     assert found.nonzeros <= 60 < found.weights == 73
     assert found.error < 0.1
     made = jax.vmap(found.model)(1e3 * X.astype(np.float32))[:, 0]
@@ -110,8 +110,8 @@ def test_bad_input():
         sparse_relu(X, X[:, 0], nonzeros=10_000)
     with pytest.raises(fl.InputError, match="y"):
         sparse_relu(X, X[:3, 0])
-    with pytest.raises(fl.InputError, match="start: got a network for 3 inputs"):
-        sparse_relu(X, X[:, 0], start=[(np.ones((2, 3)), None), (np.ones((1, 2)), None)])
+    with pytest.raises(fl.InputError, match="x0: got a network for 3 inputs"):
+        sparse_relu(X, X[:, 0], x0=[(np.ones((2, 3)), None), (np.ones((1, 2)), None)])
     with pytest.raises(fl.InputError, match="smoothness"):
         composition_rate(10, [1, 2], [1])
 
@@ -119,26 +119,26 @@ def test_bad_input():
 @pytest.mark.slow
 def test_a_start_without_biases_is_refused():
     start = eqx.nn.MLP(2, 1, 3, 1, use_bias=False, key=jax.random.key(0))
-    with pytest.raises(fl.InputError, match="^start: got a layer without a bias"):
-        sparse_relu(jnp.ones((9, 2)), jnp.ones(9), start=start)
+    with pytest.raises(fl.InputError, match="^x0: got a layer without a bias"):
+        sparse_relu(jnp.ones((9, 2)), jnp.ones(9), x0=start)
 
 
 @pytest.mark.slow
 def test_the_rate_says_how_many_weights_are_tried():
-    fit = sparse_relu(X, np.abs(X[:, 0]), start=architecture(200, [1], [1]), starts=1, steps=1000)
+    fit = sparse_relu(X, np.abs(X[:, 0]), x0=architecture(200, [1], [1]), starts=1, steps=1000)
     assert [count for count, _ in fit.tried] == [31, 62, 124, 248]  # 200^(1/3) ln 200 = 30.98
     assert fit.nonzeros <= 248 and fit.error < 0.02
 
 
 def small_fit(x, y):
-    return sparse_relu(x, y, start=eqx.nn.MLP(4, 1, 12, 1, key=jax.random.key(0)), nonzeros=60, steps=800)
+    return sparse_relu(x, y, x0=eqx.nn.MLP(4, 1, 12, 1, key=jax.random.key(0)), nonzeros=60, steps=800)
 
 
 def test_an_exact_start_stays_exact_although_it_needs_weights_above_one():
     first, last = nnx.Linear(4, 12, rngs=nnx.Rngs(0)), nnx.Linear(12, 1, rngs=nnx.Rngs(0))
     first.kernel[...] = jnp.zeros((4, 12)).at[0, :2].set(jnp.array([1.0, -1.0]))
     last.kernel[...] = jnp.zeros((12, 1)).at[:2].set(1.0)
-    fit = sparse_relu(X, np.abs(X[:, 0]), start=nnx.Sequential(first, nnx.relu, last), nonzeros=7, steps=800)
+    fit = sparse_relu(X, np.abs(X[:, 0]), x0=nnx.Sequential(first, nnx.relu, last), nonzeros=7, steps=800)
     assert isinstance(fit.model, nnx.Sequential) and fit.error < 1e-4
     np.testing.assert_allclose(fit.model(np.float32(X))[:, 0], np.abs(X[:, 0]), atol=1e-2)
 
@@ -160,8 +160,8 @@ def test_what_the_precision_or_the_memory_cannot_hold_is_refused():
         ({"y": X[:, 0] + 1e8}, "^y: .* subtract their mean"),
         ({"y": X[:, 0] * 1e40}, "^y: "),
         ({"X": X + [0, 1e9, 0, 0]}, "^X: .* in column 1"),
-        ({"start": half}, "^start: .* fewer than 32 bits"),
-        ({"start": architecture(10**8, [20], [1])}, "^start: .* of memory"),
+        ({"x0": half}, "^x0: .* fewer than 32 bits"),
+        ({"x0": architecture(10**8, [20], [1])}, "^x0: .* of memory"),
     ]:
         with pytest.raises(fl.InputError, match=words):
             sparse_relu(**{"X": X, "y": X[:, 0], **changed})

@@ -205,7 +205,7 @@ def test_the_answer_in_words(x64):
 @pytest.mark.parametrize(
     ("call", "words"),
     [
-        (lambda: optimistic_omd(Box()), "within.low: got -inf; expected finite numbers"),
+        (lambda: optimistic_omd(Box()), "within.lower: got -inf; expected finite numbers"),
         (lambda: optimistic_omd(L1(1.0)), "within: got"),
         (lambda: optimistic_omd(0.0), "the diameter of a ball, a number above 0"),
         (lambda: optimistic_omd(1.0, strong_convexity=1.0, moving=True), "moving: got True; expected nothing beside"),

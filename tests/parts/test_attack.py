@@ -57,7 +57,7 @@ def test_with_a_box_it_comes_near_the_best_of_both(p, x64):
     points = np.clip(X + scales * direction, 0, 1)
     fits = np.linalg.norm(points - X, p, axis=2) <= radius
     exact = np.max(np.where(fits, np.sum(SLOPES * points, axis=2), -np.inf), axis=0)
-    found, losses = worst_inputs(LOSS, X, radius, p, steps=200, box=(0, np.ones(4)))
+    found, losses = worst_inputs(LOSS, X, radius, p, steps=200, lower=0, upper=np.ones(4))
     found = np.asarray(found)
     assert inside(p, radius, found, X) and found.min() >= 0 and found.max() <= 1
     assert (np.asarray(losses) <= exact + 3e-3).all() and np.asarray(losses) == pytest.approx(exact, abs=0.01)
@@ -131,9 +131,9 @@ def test_nan_is_not_hidden_and_no_answer():
         ({"steps": 0}, "steps: got 0"),
         ({"starts": 2}, "key: got None"),
         ({"step_size": -0.1}, "step_size: got -0.1"),
-        ({"box": (0, 0.5)}, "x: got values from .* expected values in the box"),
-        ({"box": 3}, "box: got 3"),
-        ({"box": (0, np.ones(3, np.float32))}, r"box: got bounds of shapes \(\) and \(3,\)"),
+        ({"lower": 0, "upper": 0.5}, "x: got values from .* expected values between `lower` and `upper`"),
+        ({"lower": "a"}, "lower: got "),
+        ({"upper": np.ones(3, np.float32)}, r"upper: got float32\[3\]"),
     ],
 )
 def test_bad_input(change, words, x32):

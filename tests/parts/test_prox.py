@@ -21,7 +21,7 @@ FUNCTIONS = {
     "rows of a vector": (GroupL2(0.7), lambda x: 0.7 * np.abs(x).sum()),
     "leaf": (GroupL2(0.7, "leaf"), lambda x: 0.7 * np.sqrt((x**2).sum())),
     "box": (Box(-0.5, 0.75), lambda x: inside((x >= -0.5).all() and (x <= 0.75).all())),
-    "half line": (Box(low=0.0), lambda x: inside((x >= 0).all())),
+    "half line": (Box(lower=0.0), lambda x: inside((x >= 0).all())),
     "ball": (Ball(1.5), lambda x: inside((x**2).sum() <= 1.5**2 * (1 + 1e-12))),
     "moved ball": (Ball(0.5, CENTER), lambda x: inside(((x - CENTER) ** 2).sum() <= 0.25 * (1 + 1e-12))),
     "simplex": (Simplex(), lambda x: inside((x >= 0).all() and abs(x.sum() - 1) < 1e-12)),

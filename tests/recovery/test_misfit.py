@@ -135,8 +135,8 @@ def test_inside_jit_the_ending_says_it_too():
 
 UNITS = {
     "recover": lambda c: fr.recover(ROWS, c * LINEAR),
-    "factors from a random start": lambda c: fr.recover(MEASURE, c * SENSED, TwoFactors(2), init="random"),
-    "factors from signs": lambda c: fr.recover(MEASURE, c * SENSED, TwoFactors(2), init="signs"),
+    "factors from a random start": lambda c: fr.recover(MEASURE, c * SENSED, TwoFactors(2), x0="random"),
+    "factors from signs": lambda c: fr.recover(MEASURE, c * SENSED, TwoFactors(2), x0="signs"),
     "subgm_robust_recovery": lambda c: fr.subgm_robust_recovery(SQUARE, c * SPOILT, 2),
     "robust_pca": lambda c: fr.robust_pca(c * TABLE, 2),
 }
@@ -184,9 +184,9 @@ def test_data_that_say_everything_are_not_called_too_few():
         (lambda: fr.recover(ROWS, LINEAR, TwoFactors), "structure: got"),
         (lambda: fr.recover(ROWS, LINEAR**2, loss="amplitud"), "loss: got 'amplitud'.*did you mean 'amplitude'"),
         (lambda: fr.recover(ROWS, LINEAR, loss=2), "loss: got int"),
-        (lambda: fr.recover(ROWS, LINEAR, init="nowhere"), "init: got 'nowhere'"),
-        (lambda: fr.recover(ROWS, LINEAR, init=None), "init: got None; expected a name, a function or a point"),
-        (lambda: fr.matrix_sensing(MEASURE, SENSED, 2, init=LEFT), r"init: got float32\[8,2\]; .*float32\[7,2\]"),
+        (lambda: fr.recover(ROWS, LINEAR, x0="nowhere"), "x0: got 'nowhere'"),
+        (lambda: fr.recover(ROWS, LINEAR, x0=None), "x0: got None; expected a name, a function or a point"),
+        (lambda: fr.matrix_sensing(MEASURE, SENSED, 2, x0=LEFT), r"x0: got float32\[8,2\]; .*float32\[7,2\]"),
         (lambda: fr.recover(ROWS, np.append(LINEAR[1:], np.inf)), r"y: got inf at \[89\]"),
         (lambda: fr.recover(0 * ROWS, LINEAR), "op: got a Dense of zeros"),
         (lambda: fr.recover([1.0, 2.0], LINEAR), "op: got list"),

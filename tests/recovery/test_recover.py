@@ -44,43 +44,43 @@ def begun(run, **options):
 @pytest.mark.parametrize("name", STARTS)
 def test_names_of_starts_for_intensities(name):
     problem = Recovery(jnp.asarray(ROWS), jnp.asarray(INTENSITIES), loss=Amplitude())
-    np.testing.assert_array_equal(begun(intensities, init=name), start(name)(problem, START_KEY))
+    np.testing.assert_array_equal(begun(intensities, x0=name), start(name)(problem, START_KEY))
 
 
 @pytest.mark.slow
 def test_names_of_starts_for_low_rank():
     problem = Recovery(Dense(jnp.asarray(ROWS), (4, 3)), jnp.asarray(LINEAR), TwoFactors(1))
     for name, begin in {"spectral": spectral, "signs": signs, "random": random(), "auto": spectral}.items():
-        for got, want in zip(begun(low_rank, init=name), begin(problem, START_KEY), strict=True):
+        for got, want in zip(begun(low_rank, x0=name), begin(problem, START_KEY), strict=True):
             np.testing.assert_array_equal(got, want)
 
 
 @pytest.mark.slow
 def test_the_default_start_of_intensities_is_the_optimal_one():
-    np.testing.assert_array_equal(begun(intensities), begun(intensities, init="optimal"))
+    np.testing.assert_array_equal(begun(intensities), begun(intensities, x0="optimal"))
     problem = Recovery(jnp.asarray(ROWS), jnp.asarray(INTENSITIES), loss=Amplitude())
-    np.testing.assert_array_equal(begun(intensities, init="random"), random()(problem, START_KEY))
+    np.testing.assert_array_equal(begun(intensities, x0="random"), random()(problem, START_KEY))
 
 
 def test_a_point_or_a_function_as_start():
     x0 = jnp.asarray(RNG.standard_normal(N))
-    np.testing.assert_array_equal(begun(intensities, init=x0), x0)
+    np.testing.assert_array_equal(begun(intensities, x0=x0), x0)
     seen = []
 
     def begin(problem, key):
         seen.append((problem, key))
         return x0
 
-    np.testing.assert_array_equal(begun(intensities, init=begin), x0)
+    np.testing.assert_array_equal(begun(intensities, x0=begin), x0)
     ((problem, key),) = seen
     assert isinstance(problem, Recovery) and key == START_KEY
     factors = Factors(jnp.asarray(LEFT), jnp.asarray(RIGHT))
-    for got, want in zip(begun(low_rank, init=factors), factors, strict=True):
+    for got, want in zip(begun(low_rank, x0=factors), factors, strict=True):
         np.testing.assert_array_equal(got, want)
 
 
 def test_a_seed_is_a_key():
-    by_seed, by_key = (intensities(init="random", steps=0, key=key) for key in (5, jax.random.key(5)))
+    by_seed, by_key = (intensities(x0="random", steps=0, key=key) for key in (5, jax.random.key(5)))
     np.testing.assert_array_equal(by_seed.x, by_key.x)
 
 
@@ -89,8 +89,8 @@ def test_the_default_solver_is_gradient_descent_with_the_losses_step():
     x0 = jnp.asarray(SIGNAL + 0.1 * RNG.standard_normal(N))
     problem = Recovery(jnp.asarray(ROWS), jnp.asarray(INTENSITIES), loss=Amplitude())
     by_hand = x0 - 0.6 * problem.gradient(x0)
-    np.testing.assert_allclose(intensities(init=x0, steps=1).x, by_hand, rtol=1e-12)
-    other = intensities(init=x0, steps=1, solver=fl.optimizer(optax.sgd, learning_rate=0.2)).x
+    np.testing.assert_allclose(intensities(x0=x0, steps=1).x, by_hand, rtol=1e-12)
+    other = intensities(x0=x0, steps=1, solver=fl.optimizer(optax.sgd, learning_rate=0.2)).x
     np.testing.assert_allclose(other, x0 - 0.2 * problem.gradient(x0), rtol=1e-12)
 
 
@@ -131,12 +131,12 @@ def test_the_signal_is_recovered(run):
 @pytest.mark.parametrize(
     ("run", "options", "said"),
     [
-        (intensities, {"init": "spectrum"}, "init: got 'spectrum'; expected one of auto, spectral, truncated"),
-        (low_rank, {"init": "optimal"}, "init: got 'optimal'; expected one of auto, spectral, signs, random"),
+        (intensities, {"x0": "spectrum"}, "x0: got 'spectrum'; expected one of auto, spectral, truncated"),
+        (low_rank, {"x0": "optimal"}, "x0: got 'optimal'; expected one of auto, spectral, signs, random"),
         (intensities, {"solver": "sgd"}, "solver: got str"),
         (intensities, {"stop": "never"}, "stop: got 'never'"),
         (intensities, {"key": "seed"}, "key: got str"),
-        (intensities, {"init": np.zeros(N + 1, np.float32)}, r"init: got float32\[13\]; .* a point, float64\[12\]"),
+        (intensities, {"x0": np.zeros(N + 1, np.float32)}, r"x0: got float32\[13\]; .* a point, float64\[12\]"),
     ],
 )
 def test_refused(run, options, said):
@@ -162,5 +162,5 @@ def test_a_plain_linear_signal_starts_at_random_and_ends_at_least_squares(x64):
     y = rows @ draw.normal(size=8) + 0.1 * draw.normal(size=60)
     found = recover(rows, y)
     np.testing.assert_allclose(found.x, np.linalg.lstsq(rows, y, rcond=None)[0], atol=1e-6)
-    with pytest.raises(fl.InputError, match="init: got 'spectral'; expected one of auto, random"):
-        recover(rows, y, init="spectral")
+    with pytest.raises(fl.InputError, match="x0: got 'spectral'; expected one of auto, random"):
+        recover(rows, y, x0="spectral")

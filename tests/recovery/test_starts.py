@@ -132,12 +132,12 @@ def test_the_spectral_start_by_function_is_that_by_name(x64):
 
 @pytest.mark.slow
 def test_bad_input(x64):
-    with pytest.raises(InputError, match="init: got 'spectrl'.*did you mean 'spectral'"):
+    with pytest.raises(InputError, match="x0: got 'spectrl'.*did you mean 'spectral'"):
         start("spectrl")
     with pytest.raises(InputError, match="alpha: got 0"):
         start("truncated", alpha=0.0)
     with pytest.raises(InputError, match="scale: got -1"):
         random(-1.0)
     problem = Recovery(Dense(np.eye(3)), np.ones(3), Vector())
-    with pytest.raises(InputError, match="init: got a spectral start of linear measurements"):
+    with pytest.raises(InputError, match="x0: got a spectral start of linear measurements"):
         spectral(problem, jax.random.key(0))

@@ -35,7 +35,14 @@ ADAPTED = {
         "problems:coded_diffraction",
         "problems:missing_entries",
     },
-    "7e26f2f": {":Checkpoint.load"},
+    "7e26f2f": {
+        ":Checkpoint.load",
+        "federated:fed_adversarial",
+        "federated:fzoos",
+        "networks:adversarial",
+        "networks:robust_accuracy",
+        "parts.attack:worst_inputs",
+    },
 }
 
 # Results with a field inserted among the optional ones: their constructors hold by keyword only.

@@ -309,3 +309,22 @@ def test_parts_of_the_loop_that_are_gone():
     assert digest(np.float32([0.3, -0.2, 0.5, 0.1])) == stored.about["start"] and point.norm == 2
     mass = point_mass()
     assert "no clear gain" in train(PolicyProblem(mass), Policy(mass), policy_gradient(), steps=0, key=0).status.cause
+
+
+def test_renamed_keywords_give_the_same_results():
+    gradient, rows = jnp.ones(3), np.random.default_rng(0).normal(size=(30, 3)).astype(np.float32)
+    y = (rows @ np.float32([1, 2, 3])) ** 2
+    with deprecated("sgld(key=...)", "recover(x0=...)", "Box(lower=...)", "Box.upper"):
+        sampler = fl.inference.sgld(0.1, 1.0, seed=3)
+        begun = fl.recovery.recover(rows, y, loss="truncated-amplitude", init=gradient, steps=0)
+        assert fl.constrained.Box(low=-1.0, high=2.0).high == 2.0
+    old, new = (a.init(gradient).key for a in (sampler, fl.inference.sgld(0.1, 1.0, key=3)))
+    assert old == new
+    np.testing.assert_array_equal(begun.x, gradient)
+
+
+def test_a_box_is_two_bounds():
+    with deprecated("adversarial(lower=..., upper=...)", "fzoos(lower=..., upper=...)"):
+        robust = fl.networks.adversarial(lambda w, x: x @ w, 1.0, box=(0, 0.75))
+        assert fl.federated.fzoos(box=(0, 1)).box == (0, 1)
+    assert robust(jnp.array([1.0, -1.0]), jnp.full((1, 2), 0.5)) == pytest.approx(0.75)

@@ -37,14 +37,14 @@ def test_the_best_of_all_orders():
 @pytest.mark.parametrize("moves", ["swap", "after", "before"])
 @pytest.mark.parametrize("acyclicity", ["logdet", "exp", "poly"])
 def test_from_the_order_that_is_all_wrong(moves, acyclicity):
-    found = notears_topo(TABLE, start=BACKWARD, moves=moves, acyclicity=acyclicity, small=2, large=10, searches=3)
+    found = notears_topo(TABLE, x0=BACKWARD, moves=moves, acyclicity=acyclicity, small=2, large=10, searches=3)
     assert np.all(np.diff(found.losses) < 0) and found.losses[0] == pytest.approx(SCORE.loss(BACKWARD))
     np.testing.assert_array_equal(found.weights != 0, WEIGHTS != 0)
 
 
 def test_a_graph_with_cycles_is_repaired_and_gets_better():
     cyclic = WEIGHTS + 0.7 * (WEIGHTS.T != 0)
-    found = notears_topo(TABLE, start=cyclic)
+    found = notears_topo(TABLE, x0=cyclic)
     np.testing.assert_array_equal(found.weights != 0, WEIGHTS != 0)
 
 
@@ -86,7 +86,7 @@ def test_too_few_rows_for_a_verdict():
 
 
 def test_the_lasso_ends_at_a_kkt_point():
-    found = notears_topo(TABLE, score="lasso", start=BACKWARD, small=1, large=1, searches=0)
+    found = notears_topo(TABLE, score="lasso", x0=BACKWARD, small=1, large=1, searches=0)
     assert found.kkt < 1e-6 and np.all(np.diff(found.losses) < 0)
 
 
@@ -103,8 +103,8 @@ def test_one_variable():
         (TABLE[:5], {}, "5 rows for 5 columns"),
         (np.array([["a", 1.0], ["b", 2.0]], object), {}, "column 0 without numbers"),
         (TABLE, {"score": "logistic"}, "other numbers than 0 and 1"),
-        (TABLE, {"start": [0, 1, 2, 3, 3]}, "start: got"),
-        (TABLE, {"start": np.zeros((4, 4))}, "start: got weights of shape"),
+        (TABLE, {"x0": [0, 1, 2, 3, 3]}, "x0: got"),
+        (TABLE, {"x0": np.zeros((4, 4))}, "x0: got weights of shape"),
         (TABLE, {"large": 11}, "large: got 11"),
     ],
 )

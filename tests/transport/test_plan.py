@@ -79,7 +79,7 @@ def test_many_at_once_and_a_start():
     for value, x in zip(together, tasks, strict=True):
         plan = sinkhorn(costs(x, Y), eta=1.0, tolerance=1e-5)
         np.testing.assert_allclose(value, plan.value, rtol=1e-5)
-    again = sinkhorn(costs(tasks[1], Y), eta=1.0, start=plan, steps=1)
+    again = sinkhorn(costs(tasks[1], Y), eta=1.0, x0=plan, steps=1)
     assert again.marginal_error < 1e-4
 
 
@@ -108,4 +108,4 @@ def test_bad_input(options, message):
 
 def test_a_start_at_the_solution_takes_no_step(x64):
     plan = solved(X)
-    assert plan.steps > 0 and sinkhorn(costs(X, Y), eta=3.0, start=plan, tolerance=1e-10).steps == 0
+    assert plan.steps > 0 and sinkhorn(costs(X, Y), eta=3.0, x0=plan, tolerance=1e-10).steps == 0

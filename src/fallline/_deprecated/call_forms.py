@@ -59,6 +59,18 @@ def _seed_at(position: int) -> Function:
     return adapter
 
 
+def _box(function: Function, /, *args: Any, **kwargs: Any) -> Any:
+    if "box" not in kwargs:
+        return function(*args, **kwargs)
+    warn(f"{function.__name__}(box=...)", f"{function.__name__}(lower=..., upper=...)")
+    box = kwargs.pop("box")
+    try:
+        lower, upper = (None, None) if box is None else box
+    except (TypeError, ValueError):
+        raise load("core.errors:InputError")("box", repr(box), "a pair (lower, upper)") from None
+    return function(*args, lower=lower, upper=upper, **kwargs)
+
+
 def _calls(init: Function, self: Any, /, *args: Any, **counts: Any) -> None:
     if args:
         warn("Calls(gradient, value, hvp, minibatch) by position", "Calls(gradient=..., value=..., ...)")
@@ -169,6 +181,11 @@ CALL_FORMS: dict[str, Function] = {
     "core.solution:Solution": _with_measures("Solution", _SOLUTION),
     "descent.last_iterate:last_iterate": _kind_first,
     "descent.last_iterate:last_iterate_schedule": _kind_first,
+    "federated.fed_adversarial:fed_adversarial": _box,
+    "federated.fzoos:fzoos": _box,
+    "networks.robust_accuracy:robust_accuracy": _box,
+    "networks.robust_training:adversarial": _box,
+    "parts.attack:worst_inputs": _box,
     "problems.coded_diffraction:coded_diffraction": _seed_at(3),
     "problems.missing_entries:missing_entries": _seed_at(4),
     "recovery.robust_pca:robust_pca": _solver_factory("recovery:trimmed_gradient", "y", "rank"),

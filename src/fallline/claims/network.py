@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float
 
+from ..parts.nets import mlp
 from ..problems.digits import digits
 
 __all__ = ["Weights", "losses", "scores", "split", "start"]
@@ -29,7 +30,7 @@ def start(draw: np.random.Generator | Array) -> Weights:
 
 def scores(x: Weights, pixels: Array) -> Float[Array, "rows 10"]:
     """A score for each digit, the logarithm of its odds up to a constant."""
-    return jax.nn.relu(pixels @ x["in"] + x["in_bias"]) @ x["out"] + x["out_bias"]
+    return mlp([(x["in"], x["in_bias"]), (x["out"], x["out_bias"])], pixels)
 
 
 def losses(x: Weights, batch: Any) -> Float[Array, " rows"]:

@@ -87,7 +87,7 @@ def scale_by_psgd(
     clip: float | None = None,
     probability: float = 1.0,
     whole: bool = False,
-    seed: int | Array = 0,
+    key: int | Array = 0,
 ) -> optax.GradientTransformation:
     """clip(P g), without the learning rate and its sign, for use in `optax.chain`.
 
@@ -100,7 +100,7 @@ def scale_by_psgd(
     - `damping`: δ ≥ 0 for "fisher"; `clip`: the largest norm of P g over all leaves, or None.
     - `probability`: the probability that a step updates the preconditioner, in (0, 1]. Every step needs the pair.
     - `whole`: apply one group to all leaves as one vector.
-    - `seed`: an integer or a key, for the random vectors of "fisher" and for `probability`.
+    - `key`: an integer or a key, for the random vectors of "fisher" and for `probability`.
 
     **Raises:** `InputError` for values out of range; in `init`, for parameters that are not real, and where a group
     does not act on a leaf or is larger than memory; in `update`, for a pair that is missing.
@@ -121,7 +121,7 @@ def scale_by_psgd(
         raise InputError("group", type(group).__name__, "a group such as Kronecker(), or a function of a leaf")
     if whole and not isinstance(group, Group):
         raise InputError("group", group, "a group of vectors such as LowRank(10), with whole=True")
-    key = key_of(seed, "PSGD")
+    key = key_of(key, "PSGD")
     sometimes = not isinstance(probability, int | float) or probability < 1
 
     def blocks(tree: PyTree) -> list[Array]:
@@ -199,7 +199,7 @@ def psgd_lie_groups(
     clip: float | None = None,
     probability: float = 1.0,
     whole: bool = False,
-    seed: int | Array = 0,
+    key: int | Array = 0,
 ) -> optax.GradientTransformation:
     """PSGD (Li 2019): a preconditioner in a matrix Lie group, of Newton or Fisher type.
 
@@ -230,7 +230,7 @@ def psgd_lie_groups(
             clip=clip,
             probability=probability,
             whole=whole,
-            seed=seed,
+            key=key,
         ),
         optax.scale_by_learning_rate(learning_rate),
     )

@@ -363,7 +363,7 @@ def network_lasso_path(
     strengths: Any,
     graph: Any = None,
     *,
-    rounds: int = 2000,
+    steps: int = 2000,
     **options: Unpack[LassoOptions],
 ) -> list[Clustered]:
     """The network lasso for each strength in turn, from separate models to one; a run begins where the last one ended.
@@ -372,7 +372,7 @@ def network_lasso_path(
     - `problem`: a `Sharded` one, or `fallline.federated.Clients`, whose weights are not used.
     - `x0`: the model with which all nodes start.
     - `strengths`: values of λ, best in rising order, such as `[0, 0.01, 0.1, 1, 10]`.
-    - `rounds`: the step limit of each run; a warning names the strengths that did not converge.
+    - `steps`: the step limit of each run; a warning names the strengths that did not converge.
     - `graph`, `options`: as for `network_lasso`, which names the errors too.
 
     **Returns:** for each strength the fields `strength`, `x` (with a leading axis of nodes), `clusters` (a number for
@@ -380,18 +380,18 @@ def network_lasso_path(
     """
     if not isinstance(problem, Sharded):
         raise InputError("problem", trees.describe(problem), "a Sharded problem, or Clients")
-    check_count("rounds", rounds, 1)
+    check_count("steps", steps, 1)
     inputs.as_floats("strengths", strengths, "a list of numbers of at least 0", ndim=1)
     solvers = [network_lasso(float(strength), graph, **options) for strength in strengths]
     like, rebuild = inputs.split(x0)
     nodes: Any = bind(problem, like, rebuild)
     posed: Any
-    posed, start, first = max(solvers, key=lambda solver: solver.strength).prepared(nodes, like, rounds)
+    posed, start, first = max(solvers, key=lambda solver: solver.strength).prepared(nodes, like, steps)
     path, state, at_start = [], None, nodes.workers.count * float(_value(posed, start))
     for solver in (dataclasses.replace(first, strength=solver.strength) for solver in solvers):
         posed = Coupled(posed.nodes, with_array_numbers(solver, trees.real_dtype(like)))
         x, warm = (start, _first(posed.method, posed, start)) if state is None else (state.x, state.admm)
-        run = loop.run(posed, x, dataclasses.replace(solver, warm=warm), steps=rounds, every=10)
+        run = loop.run(posed, x, dataclasses.replace(solver, warm=warm), steps=steps, every=10)
         v, labels = solver.clustered(state := run.state)
         x, status = stacked(v, like), run.status
         if failure := solver.failure(posed, state):

@@ -55,9 +55,17 @@ class ProjectedAscent(eqx.Module):
     p: float = eqx.field(static=True)
 
     def __call__(self, losses: Callable[[Array], Array], inputs: Array, key: Array) -> Array:
-        box = self.box and (jnp.minimum(self.box[0], inputs), jnp.maximum(self.box[1], inputs))
+        low, high = (jnp.minimum(self.box[0], inputs), jnp.maximum(self.box[1], inputs)) if self.box else (None, None)
         found, _ = worst_inputs(
-            losses, inputs, self.radius, self.p, steps=self.steps, step_size=self.step_size, box=box, key=key
+            losses,
+            inputs,
+            self.radius,
+            self.p,
+            steps=self.steps,
+            step_size=self.step_size,
+            lower=low,
+            upper=high,
+            key=key,
         )
         return found
 
@@ -99,7 +107,8 @@ def fed_adversarial(
     p: float = math.inf,
     attack_steps: int = 5,
     attack_step_size: float | None = None,
-    box: tuple[float, float] | None = None,
+    lower: float | None = None,
+    upper: float | None = None,
     adversary: Callable[..., Array] | None = None,
     **options: Unpack[LocalOptions],
 ) -> FedAdversarial:
@@ -111,7 +120,7 @@ def fed_adversarial(
     **Arguments:**
     - `radius`: ρ, in the units of the inputs and in the norm `p`, 2 or infinity. With 0 the method is FedAvg.
     - `attack_steps`, `attack_step_size`: the number of steps of the ascent, and their length; by default it falls.
-    - `box`: the least and the largest allowed input.
+    - `lower`, `upper`: bounds on the inputs.
     - `adversary`: your own instead, `(losses, inputs, key) -> inputs`, where `losses(inputs)` has one loss for each row
       under the client's current model. It is taken to cost `attack_steps` gradients.
     - `step_size`, `options`: as for `fed_avg`.
@@ -140,8 +149,9 @@ def fed_adversarial(
         check_positive("attack_step_size", attack_step_size)
     if adversary is not None and not callable(adversary):
         raise InputError("adversary", repr(adversary), "a function (losses, inputs, key) -> inputs")
+    box = as_box(lower, upper)
     return FedAdversarial(
         **settings(step_size, options),
-        adversary=adversary or ProjectedAscent(1.0 * radius, int(attack_steps), attack_step_size, as_box(box), p),
+        adversary=adversary or ProjectedAscent(1.0 * radius, int(attack_steps), attack_step_size, box, p),
         evaluations=int(attack_steps) + (0 if adversary else 2),  # ours also looks at the inputs and at its last point
     )

@@ -169,7 +169,8 @@ def fzoos(
     nearest: int = 150,
     noise: float = 1e-6,
     scale: float | None = None,
-    box: tuple[float, float] | None = None,
+    lower: float | None = None,
+    upper: float | None = None,
 ) -> FZooS:
     """FZooS (Shu et al. 2023), a method for `train`. It never differentiates the loss, which may be a NumPy function.
 
@@ -183,9 +184,9 @@ def fzoos(
     - `nearest`: the queries that the process passes through, at most 500.
     - `noise`: the variance of a value, over the squared range of the values nearby.
     - `scale`: the width of the region of interest in each coordinate. Queries lie within a hundredth of it from y.
-    - `box`: the least and the largest value of every coordinate; no query is made outside.
+    - `lower`, `upper`: bounds on every variable; no query is made outside.
 
-    The step size is 0.01 by default, and `scale` 1. If neither they nor `box` are given, `train` takes them in
+    The step size is 0.01 by default, and `scale` 1. If neither they nor bounds are given, `train` takes them in
     variables that it measures from values alone, 4 d + 2 of them for d parameters. As many and 16 test the result.
 
     **Raises:** `InputError` for a number out of range.
@@ -203,6 +204,7 @@ def fzoos(
     [ 2. -1.]
     ```
     """
+    box = as_box(lower, upper)
     measured, scale = left_open(step_size, scale, box), 1.0 if scale is None else scale
     check_step_size("step_size", step_size := 0.01 if step_size is None else step_size)
     check_count("local_steps", local_steps, 1)
@@ -215,4 +217,4 @@ def fzoos(
         if count > most:
             raise InputError(name, count, f"at most {most}: a client keeps {_KEPT} queries")
     counts = int(local_steps), int(active), int(features), int(nearest)
-    return FZooS(step_size, 1.0 * correction, 1.0 * noise, 1.0 * scale, as_box(box), *counts, measured=measured)
+    return FZooS(step_size, 1.0 * correction, 1.0 * noise, 1.0 * scale, box, *counts, measured=measured)

@@ -27,6 +27,7 @@ from ..core.problem import Problem
 from ..distributed.client import Client, at_round, check_optimizer, check_step_size, descend
 from ..distributed.federation import STEP_SIZE, Federation, Heard, Network, Reply, left_open
 from ..distributed.sharded import Batch, Sharded
+from ..parts.attack import box_of
 
 __all__ = ["FedAvg", "Visit", "as_box", "fed_avg", "fed_nova", "fed_prox", "scaffold", "settings"]
 
@@ -177,14 +178,15 @@ class FedNova(FedAvg):
         return optax.tree.scale(steps, of_one_step), server
 
 
-def as_box(box: Any) -> tuple[float, float] | None:
-    """The argument `box` as two numbers, or None."""
-    if box is None:
+def as_box(lower: Any, upper: Any) -> tuple[float, float] | None:
+    """The bounds as two numbers, or None without any."""
+    if lower is None and upper is None:
         return None
-    ends = as_floats("box", box, expected := "a pair of numbers (least, largest)", ndim=1, finite=False)
-    if len(ends) != 2 or not ends[0] < ends[1]:
-        raise InputError("box", box, expected)
-    return float(ends[0]), float(ends[1])
+    named = zip(("lower", "upper"), box_of(lower, upper), strict=True)
+    low, high = (float(as_floats(name, bound, "a number", ndim=0, finite=False)) for name, bound in named)
+    if not low < high:
+        raise InputError("lower", low, f"a number below `upper`, {high}")
+    return low, high
 
 
 class SamplingOptions(TypedDict, total=False):

@@ -90,7 +90,7 @@ class Langevin(eqx.Module):
     most_curvature: float
 
     def __call__(self, loss: Loss, prior: Gaussian, is_full: bool, key: Array) -> Quadratic:
-        sampler = sgld(self.step_size, self.clip, temperature=self.temperature, seed=key)
+        sampler = sgld(self.step_size, self.clip, temperature=self.temperature, key=key)
 
         def step(t: Array, carry: Any) -> Any:
             theta, state, mean, squares = carry

@@ -59,6 +59,7 @@ from ..core.setup import check_key
 from ..core.solution import Solution
 from ..core.solver import Solver, State
 from ..core.status import OWN_TEST, Ending, Status
+from ..parts.adam import decaying_adam
 from ..parts.column_causes import causes_in
 from .expected_loss import ExpectedLoss, Traced, descend, last_quarter
 from .local_posterior import Gaussian, Langevin, Loss, Quadratic, langevin, laplace
@@ -214,7 +215,7 @@ class _Adaptation(eqx.Module):
 
 
 def _falling_adam(steps: Any) -> optax.GradientTransformation:
-    return optax.adam(lambda t: 0.1 * (1 - t / steps), b2=0.9)
+    return decaying_adam(0.1, steps, 1, b2=0.9)
 
 
 @dataclasses.dataclass(frozen=True, repr=False)

@@ -96,7 +96,7 @@ def sgld(
     *,
     temperature: float | None = None,
     noise: optax.ScalarOrSchedule | None = None,
-    seed: int | Array = 0,
+    key: int | Array = 0,
 ) -> optax.GradientTransformationExtraArgs:
     """Stochastic gradient Langevin dynamics with clipped gradients of single examples; its state has the bound.
 
@@ -110,12 +110,12 @@ def sgld(
     - `temperature`: T, for noise of variance 2ηT in each coordinate. By default 1/b for a batch of b examples, which is
       the Bayesian posterior's if the batch has all of them. The paper has 1/2, σ = √η, with which the fit is poor.
     - `noise`: instead, the standard deviation σ of the noise, a number or a schedule.
-    - `seed`: an integer seed or a JAX PRNG key for the noise. Runs with the same seed have the same noise.
+    - `key`: an integer seed or a JAX PRNG key for the noise. Runs with the same seed have the same noise.
 
     **Raises:** `InputError` for numbers that are not positive, and where both `temperature` and `noise` are given;
     in `init`, for parameters that are not real; in `update`, for gradients of examples that are missing.
     """
-    return _sampler(learning_rate, clip, temperature, noise, seed, None)
+    return _sampler(learning_rate, clip, temperature, noise, key, None)
 
 
 def sghmc(
@@ -125,7 +125,7 @@ def sghmc(
     friction: float = 0.1,
     temperature: float | None = None,
     noise: optax.ScalarOrSchedule | None = None,
-    seed: int | Array = 0,
+    key: int | Array = 0,
 ) -> optax.GradientTransformationExtraArgs:
     """Stochastic gradient Hamiltonian Monte Carlo with clipped examples and noise on velocity and position.
 
@@ -138,11 +138,11 @@ def sghmc(
     check_positive("friction", friction)
     if not is_traced(friction) and float(friction) > 1:
         raise InputError("friction", friction, "a number above 0 and at most 1")
-    return _sampler(learning_rate, clip, temperature, noise, seed, friction)
+    return _sampler(learning_rate, clip, temperature, noise, key, friction)
 
 
 def _sampler(
-    learning_rate: Any, clip: Any, temperature: Any, noise: Any, seed: Any, friction: Any
+    learning_rate: Any, clip: Any, temperature: Any, noise: Any, key: Any, friction: Any
 ) -> optax.GradientTransformationExtraArgs:
     """Both samplers; SGLD is the one without a friction."""
     if temperature is not None and noise is not None:
@@ -151,7 +151,7 @@ def _sampler(
     for name, number in numbers.items():
         if number is not None and not (callable(number) and name in ("learning_rate", "noise")):
             check_positive(name, number)
-    key = key_of(seed, "the noise")
+    key = key_of(key, "the noise")
     kept = None if friction is None else 1 - friction
 
     def init(params: PyTree) -> SamplerState:

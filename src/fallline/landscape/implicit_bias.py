@@ -8,7 +8,7 @@ A linear model with more coefficients than examples fits them in infinitely many
 
 | paper       | here                                                                              |
 |-------------|-----------------------------------------------------------------------------------|
-| ψ, w₀       | `mirror`, from `fallline.parts.mirror`, and `start`                               |
+| ψ, w₀       | `mirror`, from `fallline.parts.mirror`, and `x0`                               |
 | ‖·‖         | `norm`: "l2" is gradient descent, "l1" greedy coordinates, "linf" signs           |
 | mirror descent | `fallline.descent.prox_mirror(learning_rate, mirror)`                          |
 
@@ -89,13 +89,13 @@ class Interpolation(Result):
         return self.summary(f"the solution of least divergence from the start, {self.divergence:.6g}")
 
 
-def implicit_bias(X: Any, y: Any, mirror: Mirror | None = None, start: Any = None) -> Interpolation:
+def implicit_bias(X: Any, y: Any, mirror: Mirror | None = None, x0: Any = None) -> Interpolation:
     """The weights that mirror descent on least squares ends at, found without running it.
 
     **Arguments:**
     - `X` of shape (n, d), `y` of shape (n,): an example a row, fewer independent ones than coefficients.
     - `mirror`: a mirror map; the default is `Euclidean()`, which is gradient descent.
-    - `start`: w₀, of shape (d,), or a number for all; by default the minimizer of ψ.
+    - `x0`: w₀, of shape (d,), or a number for all; by default the minimizer of ψ.
 
     **Raises:** `InputError` for data that are no finite real arrays of these shapes, for a `y` that no linear model
     fits, and for an initial point outside the domain of ψ.
@@ -109,7 +109,7 @@ def implicit_bias(X: Any, y: Any, mirror: Mirror | None = None, start: Any = Non
     >>> X, y = [[1.0, 2.0]], [5.0]
     >>> print(fl.landscape.implicit_bias(X, y).x.round(2))
     [1. 2.]
-    >>> print(fl.landscape.implicit_bias(X, y, PositiveEntropy(), start=1e-6).x.round(2))
+    >>> print(fl.landscape.implicit_bias(X, y, PositiveEntropy(), x0=1e-6).x.round(2))
     [0.  2.5]
     ```
     """
@@ -128,16 +128,16 @@ def implicit_bias(X: Any, y: Any, mirror: Mirror | None = None, start: Any = Non
             "y", f"values that the best linear fit misses by {missed / size:.2g} of their norm", "Xw for a w"
         )
     dtype = jax.dtypes.canonicalize_dtype(float)
-    if start is None:
-        start = psi.inverse(np.zeros(rows.shape[1], dtype))
+    if x0 is None:
+        x0 = psi.inverse(np.zeros(rows.shape[1], dtype))
     expected = f"a number or an array of shape {rows.shape[1:]}"
-    start = as_floats("start", start, expected)
-    if np.shape(start) not in ((), rows.shape[1:]):
-        raise InputError("start", trees.describe(start), expected)
-    start = jnp.broadcast_to(start, rows.shape[1:])
-    psi.check_start(start)
+    x0 = as_floats("x0", x0, expected)
+    if np.shape(x0) not in ((), rows.shape[1:]):
+        raise InputError("x0", trees.describe(x0), expected)
+    x0 = jnp.broadcast_to(x0, rows.shape[1:])
+    psi.check_start(x0)
     with jax.enable_x64(True):  # small weights of large columns are lost in 32 bits
-        x, steps = _limit(psi, np.asarray(start, float), basis, attained / sizes[seen])
+        x, steps = _limit(psi, np.asarray(x0, float), basis, attained / sizes[seen])
     x = np.asarray(x).astype(dtype)
     missed = float(np.linalg.norm(rows @ x - values))
     # Large entries of x may cancel in Xx, and their rounding with them.
@@ -145,7 +145,7 @@ def implicit_bias(X: Any, y: Any, mirror: Mirror | None = None, start: Any = Non
     is_exact, warnings = missed <= rounding, ()
     if is_exact and missed > 0.01 * float(np.linalg.norm(values - values.mean()) or size):
         warnings = (f"X: in these units the precision of the weights leaves a misfit of {missed / size:.2g}",)
-    return Interpolation(x, float(psi.divergence(x, start)), missed / (size or 1), is_exact, int(steps), warnings)
+    return Interpolation(x, float(psi.divergence(x, x0)), missed / (size or 1), is_exact, int(steps), warnings)
 
 
 @jax.jit

@@ -20,7 +20,7 @@ Guarantee: exact for circular padding, in O(n₁n₂ ab (min(a, b) + log n₁n�
 b)). With zeros around the map the layer's norm is at most that of the circular one on (n₁ + h − 1) × (n₂ + w − 1).
 Before the kernel is cut, clipping is the projection onto the layers of norm at most c.
 
-Departures: half of the frequencies suffice for a real kernel. `rounds`, `dykstra` and `enforce` are ours: the paper
+Departures: half of the frequencies suffice for a real kernel. `steps`, `dykstra` and `enforce` are ours: the paper
 clips once, and accepts the norm that cutting leaves. The paper's test errors on CIFAR-10 are not measured here.
 
 Use it to see how much a layer can amplify its input, and to limit that during training, for example every hundred
@@ -86,7 +86,7 @@ def clip_conv_norm(
     input_shape: tuple[int, int],
     bound: float,
     *,
-    rounds: int = 1,
+    steps: int = 1,
     dykstra: bool = False,
     enforce: bool = False,
     layout: str | None = None,
@@ -95,14 +95,14 @@ def clip_conv_norm(
 
     **Arguments:**
     - `kernel`, `input_shape`, `layout`: as for `conv_singular_values`.
-    - `bound`: c, above 0; `rounds`: how often to clip and cut in turn, which comes closer to it.
-    - `dykstra`: whether the rounds are those of Dykstra's algorithm, which end at the nearest such kernel.
+    - `bound`: c, above 0; `steps`: how often to clip and cut in turn, which comes closer to it.
+    - `dykstra`: whether the steps are those of Dykstra's algorithm, which end at the nearest such kernel.
     - `enforce`: whether the result is scaled down at the end, so that the bound holds.
 
     **Raises:** `InputError` as `conv_singular_values`, and for values out of range.
     """
     check_positive("bound", bound)
-    check_count("rounds", rounds, 1)
+    check_count("steps", steps, 1)
     check_flag("dykstra", dykstra)
     check_flag("enforce", enforce)
     kernel, layout = _with_layout(kernel, layout)
@@ -118,7 +118,7 @@ def clip_conv_norm(
         return clipped[:height, :width], whole - clipped if dykstra else lost
 
     nothing = jnp.zeros((*input_shape, *given.shape[2:]), given.dtype)
-    clipped, _ = jax.lax.fori_loop(0, rounds, clip_and_cut, (given, nothing))
+    clipped, _ = jax.lax.fori_loop(0, steps, clip_and_cut, (given, nothing))
     if enforce:
         clipped = clipped * jnp.minimum(1, bound / conv_singular_values(clipped, input_shape, layout="HWIO")[0])
     clipped = jnp.moveaxis(clipped, (0, 1), _SPATIAL[layout])
@@ -134,7 +134,7 @@ def project_conv_norm(
     input_shape: tuple[int, int],
     *,
     every: int = 100,
-    rounds: int = 1,
+    steps: int = 1,
     dykstra: bool = False,
     enforce: bool = False,
     layout: str | None = None,
@@ -153,7 +153,7 @@ def project_conv_norm(
     def clipped(kernel: Any, path: Any = ()) -> Array:
         usual = "OIHW" if jax.tree_util.keystr(path[-1:], simple=True).split(".")[-1] == "weight" else "HWIO"
         order = usual if layout is None else layout
-        return clip_conv_norm(kernel, input_shape, bound, rounds=rounds, dykstra=dykstra, enforce=enforce, layout=order)
+        return clip_conv_norm(kernel, input_shape, bound, steps=steps, dykstra=dykstra, enforce=enforce, layout=order)
 
     clipped(np.zeros((1, 1, 1, 1), np.float32))  # refuses other arguments now
 

@@ -67,8 +67,8 @@ _CLOSE = 0.05  # a value has converged that is at most this share of itself abov
 class ConvexNetwork(Result):
     """A trained network, a `Result` whose `x` is the model.
 
-    `model`: of the kind of `start`, else a `DenseNetwork`, which takes rows; `value`: the sum of the losses and half
-    the penalty times the squares of all weights; `before`: that of `start`; `bound`: no network of any width has a
+    `model`: of the kind of `x0`, else a `DenseNetwork`, which takes rows; `value`: the sum of the losses and half
+    the penalty times the squares of all weights; `before`: that of `x0`; `bound`: no network of any width has a
     lower value, or None where this is not known; `explained`: the share of the targets' variance that is explained, or
     of the examples on the right side; `units`: how many are not zero. With a radius, value and share hold for the worst
     inputs. `baseline`: the share that a constant explains; `steps`: of ADMM. With a bound it has converged if the value
@@ -120,11 +120,11 @@ class ConvexNetwork(Result):
         return self.summary(f"{words}; no network has less than {self.bound:.6g}")
 
 
-@model_named("start")
+@model_named("x0")
 def convex_relu(
     x: Any,
     y: Any,
-    start: Any = None,
+    x0: Any = None,
     *,
     penalty: float = 0.1,
     loss: str = "squares",
@@ -135,11 +135,11 @@ def convex_relu(
     key: Any = 0,
     standardize: bool = False,
 ) -> ConvexNetwork:
-    """Train a network with one hidden layer of ReLUs and one output; the result is never worse than `start`.
+    """Train a network with one hidden layer of ReLUs and one output; the result is never worse than `x0`.
 
     **Arguments:**
     - `x`, `y`: one example in each row, and their targets.
-    - `start`: an Equinox or Flax NNX model, or a list of `(weights, bias)`. Its hidden layer gets wider if that helps.
+    - `x0`: an Equinox or Flax NNX model, or a list of `(weights, bias)`. Its hidden layer gets wider if that helps.
     - `penalty`: β, with which half the squares of all weights and biases are added to the sum of the losses.
     - `loss`: "squares" for (f − y)²/2; "hinge" or "logistic" for targets 1 and −1, or 1 and 0.
     - `radius`: train for the worst inputs whose entries change by at most so much.
@@ -178,8 +178,8 @@ def convex_relu(
     check_allocation("x", f"{len(rows):,} examples", 24.0 * len(rows) ** 2, "train on a part of them")
     check_allocation("units" if units else "patterns", count, 100.0 * count * len(rows), "draw fewer")
     old = None
-    if start is not None:
-        start, old = read_model(start, examples[0])
+    if x0 is not None:
+        x0, old = read_model(x0, examples[0])
     first = old or TwoLayers(np.zeros((0, rows.shape[1] + 1)), np.zeros(0), 0.0, (True, True))
     check_flag("standardize", standardize)
     center, scale, warnings = np.zeros(rows.shape[1]), np.ones(rows.shape[1]), ()
@@ -210,7 +210,7 @@ def convex_relu(
             else:
                 found = fit_patterns(program, ons, begin, theta, steps, loss=loss, moving=every is None)
         new = _balanced(found, first)
-    model = write_model(start, examples[0], new.of_rows(center, scale))
+    model = write_model(x0, examples[0], new.of_rows(center, scale))
     new = read_model(model, examples[0], first.biased)[1].of_rows(-center / scale, 1 / scale)  # with rounded weights
     with jax.enable_x64(True):
         value, explained = objective(new, rows, targets, penalty, loss, radius)
@@ -218,7 +218,7 @@ def convex_relu(
         if old is not None:
             before, explained_before = objective(old, rows, targets, penalty, loss, radius)
             if not value < before:
-                model, new, value, explained = start, old, before, explained_before
+                model, new, value, explained = x0, old, before, explained_before
         proved = every is not None and not radius
         bound = find_gap(new, rows, targets, penalty, loss, every, 0, rng).bound if proved else None
     alive = int(np.sum(np.any(new.units != 0, axis=1) & (new.outputs != 0)))

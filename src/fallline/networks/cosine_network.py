@@ -17,6 +17,7 @@ import numpy as np
 import optax
 from jaxtyping import Array, Float
 
+from ..parts.adam import decaying_adam
 from ..parts.dense import affine
 
 __all__ = ["CosineNetwork", "distill", "drawn_modes", "largest_modes", "read_out"]
@@ -149,7 +150,7 @@ def _adam(theta: Array, points: Array, targets: Array, minibatches: Array) -> Ar
         return jnp.mean(jnp.sum((_jets(theta, points[rows]) - targets[rows]) ** 2, axis=1))
 
     rate = _ADAM_RATE * jnp.sqrt(loss(theta, jnp.arange(len(points))))
-    update = optax.adam(optax.cosine_decay_schedule(rate, _ADAM_STEPS))
+    update = decaying_adam(rate, _ADAM_STEPS)
 
     def step(carry: tuple[Array, Any], rows: Array) -> tuple[tuple[Array, Any], None]:
         change, state = update.update(jax.grad(loss)(carry[0], rows), carry[1])

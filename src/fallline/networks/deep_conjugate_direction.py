@@ -41,7 +41,6 @@ import equinox as eqx
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 from jaxtyping import Array, Float
 
 from ..core import loop, trees
@@ -54,6 +53,7 @@ from ..core.setup import check_key
 from ..core.solution import Solution
 from ..core.solver import Solver, State, evaluate
 from ..core.stopping import StoppingRule
+from ..parts.adam import decaying_adam
 from ..parts.linalg import lanczos_basis, tridiagonal_eigh
 from ..parts.nets import UNet
 
@@ -291,9 +291,9 @@ def learn_directions(
     data_key, network_key, run_key = jax.random.split(check_key(key, "the training"), 3)
     vectors = _right_sides(product, grid, min(ritz, grid.size), examples, data_key)
     problem = DirectionLoss(product, vectors, min(16, examples))
-    rate = optax.cosine_decay_schedule(2e-3, steps)
     network = UNet(network_key, grid.ndim, channels, levels)
-    return loop.run(problem, network, optimizer(optax.adam, learning_rate=rate), steps=steps, stop=None, key=run_key).x
+    solver = optimizer(decaying_adam, learning_rate=2e-3, steps=steps)
+    return loop.run(problem, network, solver, steps=steps, stop=None, key=run_key).x
 
 
 class DirectionLoss(EmpiricalRisk):

@@ -51,6 +51,7 @@ from ..core.result import Quality, Result
 from ..core.solver import Solver, State
 from ..core.status import Ending, Status
 from ..core.stopping import StoppingRule
+from ..parts.adam import decaying_adam
 from ..parts.endings import ended
 from .scene_labels import as_labels, epoch, generator, left_out, masked_loss
 from .scene_network import FreeNet
@@ -216,7 +217,7 @@ class FreeNetTraining(Solver):
 
 def _adam(learning_rate: Any, steps: Any) -> optax.GradientTransformation:
     """With the paper's decay of the weights and of the steps."""
-    return optax.adamw(lambda t: learning_rate * (1 - jnp.float32(t) / steps) ** 0.9, weight_decay=1e-3)
+    return decaying_adam(learning_rate, steps, 0.9, weight_decay=1e-3)
 
 
 @dataclasses.dataclass(frozen=True)

@@ -176,7 +176,7 @@ def mean_field_sgd(
     *,
     decay: float = 0.0,
     temperature: float = 0.0,
-    seed: int | Array = 0,
+    key: int | Array = 0,
 ) -> optax.GradientTransformation:
     """SGD for wide layers, whose steps do for any width what they do for one; with noise if `temperature` is not 0.
 
@@ -185,7 +185,7 @@ def mean_field_sgd(
     - `units`: for each array the axis of its units, or -1, as `unit_axes` finds them. `Outgoing` axes are for outputs
       that are sums over the units; for a mean, weights have ordinary axes. Arrays without units get plain SGD.
     - `decay`: λ, and `temperature`: 1/β, both for the units only.
-    - `seed`: an integer seed or a JAX PRNG key for the noise.
+    - `key`: an integer seed or a JAX PRNG key for the noise.
 
     **Raises:** `InputError` for values out of range, and for parameters that do not fit `units`.
     """
@@ -193,7 +193,7 @@ def mean_field_sgd(
     check_axes(units)
     check_nonnegative("decay", decay)
     check_nonnegative("temperature", temperature)
-    key, is_noisy = key_of(seed, "mean_field_sgd"), not isinstance(temperature, float | int) or temperature > 0
+    key, is_noisy = key_of(key, "mean_field_sgd"), not isinstance(temperature, float | int) or temperature > 0
 
     def init(params: PyTree) -> NoisyState:
         count_units(params, axes_like(params, units))

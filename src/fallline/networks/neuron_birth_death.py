@@ -72,7 +72,7 @@ def birth_death(
     rate: float | Array = 0.005,
     quench: int | None = None,
     prior: Callable[[Array], PyTree] | None = None,
-    seed: int | Array = 0,
+    key: int | Array = 0,
 ) -> optax.GradientTransformationExtraArgs:
     """An optimizer that also copies and removes hidden units: `birth_death(optax.adam(1e-3), unit_axes(model, x))`.
 
@@ -85,7 +85,7 @@ def birth_death(
     - `quench`: the number of the step from which on only the optimizer changes the units: about 3/4 of all.
     - `prior`: a function from a key to parameters whose units are new ones, such as the model's initializer. By default
       they are normal numbers as large as those of the units now.
-    - `seed`: an integer seed or a JAX PRNG key.
+    - `key`: an integer seed or a JAX PRNG key.
 
     **Raises:** `InputError` for other arguments; in `init`, for parameters that do not fit `units`.
 
@@ -117,7 +117,7 @@ def birth_death(
         check_count("quench", quench, 0)
     if prior is not None and (variant != "prior" or not callable(prior)):
         raise InputError("prior", repr(prior), 'a function from a key to parameters, with variant="prior"')
-    wrapped, first_key = optax.with_extra_args_support(optimizer), key_of(seed, "birth_death")
+    wrapped, first_key = optax.with_extra_args_support(optimizer), key_of(key, "birth_death")
 
     def init(params: PyTree) -> BirthDeathState:
         if (n := count_units(params, axes_like(params, units))) < 2:

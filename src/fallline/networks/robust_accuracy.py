@@ -29,7 +29,7 @@ from ..core.models.tensors import as_tensor, first_tensor
 from ..core.models.torch_function import as_jax_function
 from ..core.models.torch_state import module_kept, random_state_kept
 from ..core.setup import check_key
-from ..parts.attack import worst_inputs
+from ..parts.attack import box_of, worst_inputs
 from ..parts.dense import as_network, model_named
 from ..parts.layers import cut
 from ..parts.linear_bounds import linear_bounds
@@ -78,7 +78,8 @@ def robust_accuracy(
     steps: int = 40,
     restarts: int = 3,
     loss: str = "margin",
-    box: tuple[Any, Any] | None = None,
+    lower: Any = None,
+    upper: Any = None,
     source: Any = None,
     prove: bool = True,
     key: Any = 0,
@@ -93,12 +94,12 @@ def robust_accuracy(
     - `radii`: one or several, in the norm `p`, 2 or infinity.
     - `steps`: of each attack; `restarts`: how many start at random points. With 0 one starts at the input.
     - `loss`: what an attack raises, `"margin"` (the best other score less that of `y`) or `"cross-entropy"`.
-    - `box`: the least and the largest allowed input, such as `(0, 1)` for pixels.
+    - `lower`, `upper`: bounds on the inputs, such as 0 and 1 for pixels.
     - `source`: another such model, whose loss is raised in place of this one's: do its attacks transfer?
     - `prove`: False leaves the bounds out. They take as many passes as the model has units, for each input and radius.
     - `key`: a JAX PRNG key or an integer seed.
 
-    **Raises:** `InputError` for a model that fails or returns something else, for inputs outside of the box, and for
+    **Raises:** `InputError` for a model that fails or returns something else, for inputs outside the bounds, and for
     values out of range.
 
     **Example:** The classifier takes the sign of its input. The examples are 0.5 and 2 away from its boundary.
@@ -135,7 +136,7 @@ def robust_accuracy(
             some = np.resize(rows[start : start + size], size)  # the last block repeats its rows
             raised = Partial(_raised, loss, scores, other, truth[some])
             found, losses = worst_inputs(
-                raised, x[some], radius, p, steps=steps, starts=max(restarts, 1), key=key, box=box
+                raised, x[some], radius, p, steps=steps, starts=max(restarts, 1), key=key, lower=lower, upper=upper
             )
             broken[some] = np.asarray(losses) == np.inf
             still[some] = np.all((np.asarray(found) == x[some]).reshape(size, -1), axis=1)
@@ -155,7 +156,7 @@ def robust_accuracy(
     proved, reason = np.zeros_like(kept), "" if prove else "the bounds were left out"
     if prove:
         readable = Partial(_each, as_network(model)) if is_torch_module(model) else scores
-        limits = [np.asarray(bound, x.dtype) for bound in box or (-math.inf, math.inf)]
+        limits = [np.asarray(bound, x.dtype) for bound in box_of(lower, upper)]
         try:
             proved = np.stack(
                 [_prove(readable, x, truth, r, limits, rows, p) for r, rows in zip(radii[:, None], kept, strict=True)]

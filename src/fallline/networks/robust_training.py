@@ -10,7 +10,7 @@ whole ball.
 
 | paper       | here                                |
 |-------------|-------------------------------------|
-| ε, S        | `radius`; the ball of `p` and `box` |
+| ε, S        | `radius`; the ball of `p`, within `lower` and `upper` |
 | PGD, k      | the attack, `steps`                 |
 | FGSM        | `steps=1`, and `restarts=0`         |
 | black box   | `source`                            |
@@ -46,12 +46,12 @@ from jaxtyping import Array
 
 from ..core import trees
 from ..core.errors import InputError, check_nonnegative, is_traced
-from ..core.inputs import is_nnx_module, split
+from ..core.inputs import check_numbers, is_nnx_module, split
 from ..core.models import as_array, as_tensor, is_tensor, is_torch_module, without_tensors
 from ..core.models.tensors import arrays_in, map_arrays
 from ..core.models.torch_function import as_jax_function
 from ..core.models.torch_state import module_kept
-from ..parts.attack import worst_inputs
+from ..parts.attack import box_of, worst_inputs
 
 __all__ = ["adversarial"]
 
@@ -62,7 +62,8 @@ def adversarial(
     p: float = math.inf,
     *,
     steps: int = 7,
-    box: tuple[Any, Any] | None = None,
+    lower: Any = None,
+    upper: Any = None,
     key: Any = None,
 ) -> Callable[..., Any]:
     """The same loss at the worst inputs nearby: put it in the place of `loss` in any training loop.
@@ -74,7 +75,7 @@ def adversarial(
       the inputs are the first floating tensor, and of a mean the worst batch on the way counts, not each row's worst.
     - `radius`: ε, by how much inputs may change in the norm `p`, 2 or infinity; `steps`: of the attack, each of which
       costs a gradient. One step is the fast gradient sign method.
-    - `box`: the least and the largest allowed input. Inputs outside are rejected, or have the loss NaN inside `jit`.
+    - `lower`, `upper`: bounds on the inputs. Inputs outside are rejected, or have the loss NaN inside `jit`.
     - `key`: of `jax.random`, for attacks that start at random points, not at the inputs. Each step of the training
       needs another one: call `adversarial` in the function for the step, where `radius` may grow too.
 
@@ -95,12 +96,13 @@ def adversarial(
     if not callable(loss):
         raise InputError("loss", repr(loss), "a function loss(model, x, y)")
     check_nonnegative("radius", radius)
-    if box is not None and not (isinstance(box, tuple | list) and len(box) == 2):
-        raise InputError("box", trees.describe(box), "(lower, upper), the limits of the inputs")
+    lower, upper = without_tensors((lower, upper))
+    for name, bound in (("lower", lower), ("upper", upper)):
+        check_numbers(name, bound)
     # The attack refuses other arguments: now, not in the middle of a training.
     jax.eval_shape(lambda x: worst_inputs(jnp.ravel, x, radius, p, steps=steps, key=key), jnp.zeros((1, 1)))
 
-    attack = functools.partial(worst_inputs, radius=radius, p=p, steps=steps, box=without_tensors(box), key=key)
+    attack = functools.partial(worst_inputs, radius=radius, p=p, steps=steps, lower=lower, upper=upper, key=key)
 
     @functools.wraps(loss)
     def robust(model: Any, *batch: Any, **options: Any) -> Any:
@@ -112,8 +114,9 @@ def adversarial(
             raise InputError("x", trees.describe(x), "floating inputs, one in each row, before all other data")
         losses = Partial(_losses, loss, form, _in_evaluation(model), others)
         worst, _ = attack(losses, x)
-        if box is not None and is_traced(x):
-            worst = jnp.where((x >= box[0]) & (x <= box[1]), worst, jnp.nan)
+        if is_traced(x):
+            least, largest = box_of(lower, upper)
+            worst = jnp.where((x >= least) & (x <= largest), worst, jnp.nan)
         batch, options = jax.tree.unflatten(form, (worst, *others))
         return loss(model, *batch, **options)
 

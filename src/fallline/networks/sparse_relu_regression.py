@@ -126,7 +126,7 @@ class SparseRegression(Result):
     `model`: in the units of the data; `nonzeros`: how many of the `weights`, biases among them, the training has left
     (the change of units makes some biases of the first layer nonzero again); `bound`: F, the largest |y|; `error`: the
     mean squared error on the fifth of the examples that was held out, relative to the variance there; `tried`: for each
-    number of nonzero weights the least such error. These errors are too small if `start` was trained on the same
+    number of nonzero weights the least such error. These errors are too small if `x0` was trained on the same
     examples.
     """
 
@@ -165,15 +165,15 @@ class SparseRegression(Result):
         return self.summary(words + (": no better than the mean" if self.error >= 1 else ""))
 
 
-@model_named("start")
+@model_named("x0")
 def sparse_relu(
-    X: Any, y: Any, *, start: Any = None, nonzeros: int | None = None, starts: int = 2, steps: int = 3000, key: Any = 0
+    X: Any, y: Any, *, x0: Any = None, nonzeros: int | None = None, starts: int = 2, steps: int = 3000, key: Any = 0
 ) -> SparseRegression:
     """Fit a sparse ReLU network by least squares.
 
     **Arguments:**
     - `X`, `y`: an array with one example in each row, and one number for each.
-    - `start`: a network to begin with, which says how many layers and units there are: an Equinox or Flax NNX model, or
+    - `x0`: a network to begin with, which says how many layers and units there are: an Equinox or Flax NNX model, or
       a list of `(weights, bias)`. One that fits no better than the mean only gives its sizes. By default two hidden
       layers of 40 units. Or what `architecture` returns: then the layers have at least its width, and 1, 2, 4 and 8
       times its nonzero weights are tried. The time grows with the square of that width.
@@ -204,11 +204,11 @@ def sparse_relu(
     starts, steps = int(starts), int(steps)
     _check_resolved("X", rows)
     _check_resolved("y", values[:, None])
-    rule = start if isinstance(start, Architecture) else None
+    rule = x0 if isinstance(x0, Architecture) else None
     if rule:
-        check_count("start.width", rule.width, 1)
-        check_count("start.nonzeros", rule.nonzeros, 1)
-    given = None if start is None or rule else _given(start, rows)
+        check_count("x0.width", rule.width, 1)
+        check_count("x0.nonzeros", rule.nonzeros, 1)
+    given = None if x0 is None or rule else _given(x0, rows)
     width = max(_WIDTH, int(rule.width)) if rule else _WIDTH
     sizes = (rows.shape[1], width, width, 1) if given is None else _sizes(given)
     total = sum((a + 1) * b for a, b in itertools.pairwise(sizes))
@@ -219,7 +219,7 @@ def sparse_relu(
     wanted = [c * rule.nonzeros for c in _CONSTANTS] if rule else [round(share * total) for share in _SHARES]
     counts = sorted({min(max(1, count), total) for count in wanted}) if nonzeros is None else [nonzeros]
     needed = 32.0 * total * len(counts)  # weights, gradients, moments and their copies
-    check_allocation("start", f"a network of {total:,} weights", needed, "take a narrower one")
+    check_allocation("x0", f"a network of {total:,} weights", needed, "take a narrower one")
     check_allocation("starts", starts, needed * starts, "take fewer")
 
     scales = column_scales(rows)
@@ -252,7 +252,7 @@ def sparse_relu(
         found.append((float(np.mean(missed**2) / variance) if deviation else 0.0, count, left, network))
     error, _, left, network = min(found, key=lambda one: one[0])
     tried = tuple((count, min(e for e, c, *_ in found if c == count)) for count in counts)
-    model = network if start is None or isinstance(start, list | tuple) else with_layers(start, rows[0], network)
+    model = network if x0 is None or isinstance(x0, list | tuple) else with_layers(x0, rows[0], network)
     return SparseRegression(model, left, total, bound, error, tried, network, status)
 
 
@@ -324,13 +324,13 @@ def _given(start: Any, rows: np.ndarray) -> DenseNetwork:
     is_list, example = isinstance(start, list | tuple), jnp.asarray(rows[0])
     network = dense_network(start) if is_list else dense_layers(as_network(start), example)
     if network.weights[0].shape[1] != rows.shape[1]:
-        raise InputError("start", f"a network for {network.weights[0].shape[1]} inputs", f"{rows.shape[1]} inputs")
+        raise InputError("x0", f"a network for {network.weights[0].shape[1]} inputs", f"{rows.shape[1]} inputs")
     if len(network.weights[-1]) != 1 or {*network.activations[:-1]} - {"relu"} or network.activations[-1] != "identity":
-        raise InputError("start", f"{len(network.weights[-1])} outputs, {network.activations}", "ReLUs and one output")
+        raise InputError("x0", f"{len(network.weights[-1])} outputs, {network.activations}", "ReLUs and one output")
     if not is_list and not all(has_biases(start, example)):
-        raise InputError("start", "a layer without a bias", "biases in all layers")
+        raise InputError("x0", "a layer without a bias", "biases in all layers")
     if not is_list and any(eqx.is_inexact_array(a) and a.dtype.itemsize < 4 for a in jax.tree.leaves(start)):
-        raise InputError("start", "weights of fewer than 32 bits", "float32 or float64")
+        raise InputError("x0", "weights of fewer than 32 bits", "float32 or float64")
     return jax.tree.map(lambda a: a.astype(example.dtype), network)
 
 

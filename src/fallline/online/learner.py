@@ -130,7 +130,7 @@ def as_set(within: Any, argument: str = "within") -> Set:
             raise InputError(argument, got, expected) from None
         return Ball(within / 2)
     if isinstance(within, Box) and not is_traced(within):
-        for name, bound in (("low", within.low), ("high", within.high)):
+        for name, bound in (("lower", within.lower), ("upper", within.upper)):
             if not all(np.all(np.isfinite(np.asarray(a))) for a in jax.tree.leaves(bound)):
                 raise InputError(f"{argument}.{name}", bound, "finite numbers: the set must be bounded")
     return within

@@ -33,7 +33,7 @@ from ..core.inputs import as_floats
 from ..core.setup import check_key
 from .sampling import uniform_ball
 
-__all__ = ["worst_inputs"]
+__all__ = ["box_of", "worst_inputs"]
 
 _FALL = 0.75  # the lengths' sum is infinite, so that no start is too far; that of their squares is not
 
@@ -46,7 +46,8 @@ def worst_inputs(
     *,
     steps: int = 40,
     step_size: Any = None,
-    box: tuple[Any, Any] | None = None,
+    lower: Any = None,
+    upper: Any = None,
     key: Any = None,
     starts: int = 1,
 ) -> tuple[Float[Array, "rows ..."], Float[Array, " rows"]]:
@@ -62,14 +63,14 @@ def worst_inputs(
       points where something is true, add a large constant there: it does not change the gradient.
     - `radius`: ε, a number or one for each row; `p`: 2 or infinity. All axes but the first belong to a row.
     - `step_size`: a constant length a, a number or one for each row.
-    - `box`: the least and the largest allowed input, numbers or arrays that broadcast with x, which lies between them.
+    - `lower`, `upper`: bounds on the inputs, numbers or arrays that broadcast with x, which lies between them.
     - `key`: of `jax.random`, or a seed, for random points to start from, beside which x counts too; without it the
       start is x.
     - `starts`: the number of random starts, one after another.
 
     A row whose loss is NaN wherever it was evaluated stays, with the loss NaN.
 
-    **Raises:** `InputError` for numbers out of range, for x outside of the box, and for a loss of another shape.
+    **Raises:** `InputError` for numbers out of range, for x outside of the bounds, and for a loss of another shape.
     """
     if not callable(loss):
         raise InputError("loss", repr(loss), "a function from inputs to one number for each row")
@@ -82,7 +83,7 @@ def worst_inputs(
         raise InputError("x", trees.describe(x), "an input in each row")
     radius = _for_rows("radius", radius, x)
     step_size = None if step_size is None else _for_rows("step_size", step_size, x)
-    box = None if box is None else _bounds(box, x)
+    box = None if lower is None and upper is None else _bounds(lower, upper, x)
     key = check_key(key, "a start at a random point") if key is not None or starts != 1 else None
     return _climb(loss, x, radius, step_size, box, key, jnp.asarray(steps), jnp.asarray(starts), p)
 
@@ -103,19 +104,22 @@ def _beside(values: Array, x: Array) -> Array:
     return values.reshape(-1, *[1] * (x.ndim - 1))
 
 
-def _bounds(box: Any, x: Array) -> tuple[Array, Array]:
-    expected = "a pair (least, largest) of numbers, or of arrays that broadcast with x"
-    if not isinstance(box, tuple | list) or len(box) != 2:
-        raise InputError("box", repr(box), expected)
-    low, high = (jnp.asarray(as_floats("box", bound, expected, finite=False), x.dtype) for bound in box)
-    try:
-        fits = np.broadcast_shapes(low.shape, high.shape, x.shape) == x.shape
-    except ValueError:
-        fits = False
-    if not fits:
-        raise InputError("box", f"bounds of shapes {low.shape} and {high.shape}", expected)
+def box_of(lower: Any, upper: Any) -> tuple[Any, Any]:
+    """The bounds, with infinity for a missing one."""
+    return -math.inf if lower is None else lower, math.inf if upper is None else upper
+
+
+def _bounds(lower: Any, upper: Any, x: Array) -> tuple[Array, Array]:
+    def checked(name: str, given: Any) -> Array:
+        expected = f"a number, or an array that broadcasts to the shape {x.shape} of the inputs"
+        bound = jnp.asarray(as_floats(name, given, expected, finite=False), x.dtype)
+        if bound.ndim > x.ndim or any(n not in (1, m) for n, m in zip(bound.shape[::-1], x.shape[::-1], strict=False)):
+            raise InputError(name, trees.describe(bound), expected)
+        return bound
+
+    low, high = map(checked, ("lower", "upper"), box_of(lower, upper))
     if not is_traced((low, high, x)) and not bool(jnp.all((low <= x) & (x <= high))):
-        raise InputError("x", f"values from {jnp.min(x):g} to {jnp.max(x):g}", "values in the box")
+        raise InputError("x", f"values from {jnp.min(x):g} to {jnp.max(x):g}", "values between `lower` and `upper`")
     return low, high
 
 

@@ -12,11 +12,12 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jaxtyping import Array, Bool, Float, PyTree
+from jaxtyping import Array, Float, PyTree
 
 from ..core import trees
 from ..core.errors import InputError, check_choice, check_count, check_positive
 from ..core.memory import check_allocation
+from .linalg import lanczos_basis
 
 __all__ = [
     "Estimate",
@@ -197,89 +198,18 @@ def lanczos_quadrature(
         raise InputError("steps", steps, f"at most the number of parameters, {n}")
     check_allocation("steps", steps, steps * n * trees.real_dtype(like).itemsize, "fewer steps")
 
-    dtype, (leaves, structure) = trees.real_dtype(like), jax.tree.flatten(like)
+    dtype = trees.real_dtype(like)
 
-    def of_leaves(v: Leaves) -> Leaves:
-        back = [a.reshape(leaf.shape).astype(leaf.dtype) for a, leaf in zip(v, leaves, strict=True)]
-        return [a.ravel().astype(dtype) for a in jax.tree.leaves(product(jax.tree.unflatten(structure, back)))]
+    def flat_product(v: Array) -> Array:
+        return trees.flatten(product(trees.unflatten(v, like))).astype(dtype)
 
     def one(key: Array) -> tuple[Array, Array, Array]:
-        start = probe(key, [jnp.zeros(leaf.size, dtype) for leaf in leaves], law)
-        return _ritz(*_lanczos(of_leaves, _scaled(start, 1 / _norm(start)), steps))
+        start = trees.flatten(probe(key, [jnp.zeros(leaf.size, dtype) for leaf in jax.tree.leaves(like)], law))
+        _, run = lanczos_basis(flat_product, start / jnp.linalg.norm(start), steps, float(jnp.finfo(dtype).eps) ** 0.5)
+        return _ritz(run.diagonal, run.offdiagonal, jnp.arange(steps) < run.steps)
 
     nodes, weights, residuals = jax.lax.map(one, jax.random.split(key, probes))
     return Quadrature(nodes, weights, residuals, n)
-
-
-Leaves = list[Array]
-"""A vector as a list of arrays. Joining them would take as long as a step of Lanczos' method."""
-
-
-def _lanczos(
-    product: Callable[[Leaves], Leaves], start: Leaves, steps: int
-) -> tuple[Float[Array, " k"], Float[Array, " k"], Bool[Array, " k"]]:
-    """Diagonal and offdiagonal of the tridiagonal matrix, and which of its rows are valid."""
-
-    def step(j: Any, carry: Any) -> Any:
-        basis, diagonal, offdiagonal, valid, q, before, beta, alive = carry
-        basis, valid = [rows.at[j].set(a) for rows, a in zip(basis, q, strict=True)], valid.at[j].set(alive)
-        w = product(q)
-        alpha = _dot(q, w)
-        w = [a - alpha * b - beta * c for a, b, c in zip(w, q, before, strict=True)]
-        w, removed, beta = _semiorthogonal(basis, w)
-        alpha = alpha + removed[j]
-        eps = jnp.finfo(beta.dtype).eps
-        scale = jnp.max(jnp.abs(diagonal)) + jnp.max(offdiagonal) + jnp.abs(alpha)
-        alive = alive & (beta > 10 * eps * scale)
-        beta = jnp.where(alive, beta, 0)
-        following = _scaled(w, jnp.where(alive, 1 / jnp.where(alive, beta, 1), 0))
-        return basis, diagonal.at[j].set(alpha), offdiagonal.at[j].set(beta), valid, following, q, beta, alive
-
-    dtype = start[0].dtype
-    zeros, zero = jnp.zeros(steps, dtype), jnp.zeros((), dtype)
-    basis = [jnp.zeros((steps, a.size), dtype) for a in start]
-    before = [jnp.zeros_like(a) for a in start]
-    carry = (basis, zeros, zeros, jnp.zeros(steps, bool), start, before, zero, jnp.bool_(True))
-    _, diagonal, offdiagonal, valid, *_ = jax.lax.fori_loop(0, steps, step, carry)
-    return diagonal, offdiagonal, valid
-
-
-def _dot(a: Leaves, b: Leaves) -> Float[Array, ""]:
-    return functools.reduce(jnp.add, [jnp.vdot(x, y, precision="highest") for x, y in zip(a, b, strict=True)])
-
-
-def _norm(w: Leaves) -> Float[Array, ""]:
-    return jnp.sqrt(_dot(w, w))
-
-
-def _scaled(w: Leaves, factor: Array) -> Leaves:
-    return [factor * a for a in w]
-
-
-def _semiorthogonal(basis: Leaves, w: Leaves) -> tuple[Leaves, Float[Array, " k"], Float[Array, ""]]:
-    """`w` without its part in the span of the rows, the coefficients of what was removed, and its norm.
-
-    The overlaps with the rows are computed in each step. If all are below √ε times the norm, `w` is not changed, since
-    the tridiagonal matrix is then exact up to rounding (Simon 1984). Otherwise they are removed, twice if necessary.
-    """
-
-    def overlaps(w: Leaves) -> Array:
-        parts = [jnp.matmul(rows, a, precision="highest") for rows, a in zip(basis, w, strict=True)]
-        return functools.reduce(jnp.add, parts)
-
-    def lost(carry: Any) -> Array:
-        times, _, found, _, norm = carry
-        return (times < 2) & (jnp.max(jnp.abs(found)) > jnp.sqrt(jnp.finfo(norm.dtype).eps) * norm)
-
-    def remove(carry: Any) -> Any:
-        times, w, found, removed, _ = carry
-        w = [a - jnp.matmul(found, rows, precision="highest") for a, rows in zip(w, basis, strict=True)]
-        return times + 1, w, overlaps(w), removed + found, _norm(w)
-
-    found = overlaps(w)
-    carry = jax.lax.while_loop(lost, remove, (0, w, found, jnp.zeros_like(found), _norm(w)))
-    _, w, _, removed, norm = carry
-    return w, removed, norm
 
 
 def _ritz(diagonal: Array, offdiagonal: Array, valid: Array) -> tuple[Array, Array, Array]:

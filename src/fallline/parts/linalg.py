@@ -70,11 +70,15 @@ def follow_lanczos(run: Lanczos, image: Float[Array, " n"]) -> Lanczos:
     w = w - correction * q - jnp.vdot(run.previous, w) * run.previous
     alpha = alpha + correction
     beta = jnp.linalg.norm(w)
-    scale = jnp.maximum(jnp.abs(alpha), jnp.max(jnp.abs(run.diagonal)) + jnp.max(run.offdiagonal))
-    alive = beta > 10 * jnp.finfo(w.dtype).eps * scale
+    alive = _is_above_rounding(beta, alpha, run)
     following = jnp.where(alive, w / jnp.where(alive, beta, 1), 0)
     diagonal, offdiagonal = run.diagonal.at[k].set(alpha), run.offdiagonal.at[k].set(jnp.where(alive, beta, 0))
     return Lanczos(q, following, diagonal, offdiagonal, k + 1, alive)
+
+
+def _is_above_rounding(beta: Array, alpha: Array, run: Lanczos) -> Array:
+    scale = jnp.maximum(jnp.abs(alpha), jnp.max(jnp.abs(run.diagonal)) + jnp.max(run.offdiagonal))
+    return beta > 10 * jnp.finfo(beta.dtype).eps * scale
 
 
 def extend_lanczos(product: Callable[[Array], Array], run: Lanczos, until: Any) -> Lanczos:
@@ -103,9 +107,13 @@ def lanczos_basis(
 
         first = (jnp.int32(0), run.current, overlaps(basis, run.current))
         _, w, _ = jax.lax.while_loop(lambda c: (c[0] < 2) & (jnp.max(jnp.abs(c[2])) > overlap), project, first)
-        size = jnp.linalg.norm(w)
-        alive = run.alive & (size > 0.5)  # else w was in their span
-        return run._replace(current=jnp.where(alive, w / jnp.where(alive, size, 1), 0), alive=alive)
+        # What was removed belongs to the last column of the tridiagonal matrix.
+        size, k = jnp.linalg.norm(w), run.steps - 1
+        alive = run.alive & _is_above_rounding(run.offdiagonal[k] * size, run.diagonal[k], run)
+        diagonal = run.diagonal.at[k].add(run.offdiagonal[k] * jnp.vdot(run.previous, run.current - w))
+        offdiagonal = run.offdiagonal.at[k].multiply(jnp.where(alive, size, 0))
+        current = jnp.where(alive, w / jnp.where(alive, size, 1), 0)
+        return run._replace(current=current, diagonal=diagonal, offdiagonal=offdiagonal, alive=alive)
 
     def step(carry: tuple[Lanczos, Array]) -> tuple[Lanczos, Array]:
         run, basis = carry

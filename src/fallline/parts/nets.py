@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import equinox as eqx
@@ -11,7 +12,7 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float
 
-__all__ = ["Perceptron", "UNet", "convolve", "halved"]
+__all__ = ["Perceptron", "UNet", "convolve", "halved", "mlp"]
 
 _RESIDUAL = 0.3  # the share of each block's output at the start
 
@@ -26,6 +27,15 @@ def convolve(x: Float[Array, "... a"], weights: Float[Array, "... a b"]) -> Floa
     corners = itertools.product(*map(range, kernel))
     pieces = [padded[tuple(slice(i, i + n) for i, n in zip(at, x.shape[:-1], strict=True))] for at in corners]
     return jnp.concatenate(pieces, -1) @ weights.reshape(math.prod(kernel) * a, b)
+
+
+def mlp(
+    layers: Sequence[tuple[Array, Array]], x: Float[Array, "... a"], activation: Callable[[Array], Array] = jax.nn.relu
+) -> Float[Array, "... b"]:
+    """Dense layers `(weights, bias)` along the last axis, with weights of shape (in, out) as checkpoints store them."""
+    for i, (weights, bias) in enumerate(layers):
+        x = (activation(x) if i else x) @ weights + bias
+    return x
 
 
 class Perceptron(eqx.Module):
@@ -43,11 +53,7 @@ class Perceptron(eqx.Module):
         self.layers = [*inner, (jnp.zeros((width, size)), jnp.zeros(size))]
 
     def __call__(self, x: Float[Array, ...]) -> Float[Array, ...]:
-        *hidden, (weights, bias) = self.layers
-        v = x.ravel()
-        for a, c in hidden:
-            v = jax.nn.relu(v @ a + c)
-        return (v @ weights + bias).reshape(x.shape)
+        return mlp(self.layers, x.ravel()).reshape(x.shape)
 
 
 class UNet(eqx.Module):

@@ -150,41 +150,43 @@ class _Projection(Prox):
 
 
 class Box(_Projection):
-    """The real points with low ≤ x ≤ high in each entry.
+    """The real points with lower ≤ x ≤ upper in each entry.
 
-    **Arguments:** `low`, `high` — numbers or arrays that broadcast against every leaf, or pytrees of them with the
+    **Arguments:** `lower`, `upper` — numbers or arrays that broadcast against every leaf, or pytrees of them with the
     structure of the points. An infinite number means that there is no bound.
 
-    **Raises:** `InputError` if a bound is no real number or `low` is above `high`; and when it is used, for points that
-    are complex or have another structure.
+    **Raises:** `InputError` if a bound is no real number or `lower` is above `upper`; and when it is used, for
+    points that are complex or have another structure.
     """
 
-    low: PyTree
-    high: PyTree
+    lower: PyTree
+    upper: PyTree
 
-    def __init__(self, low: PyTree = -np.inf, high: PyTree = np.inf):
-        for name, bound in (("low", low), ("high", high)):
+    def __init__(self, lower: PyTree = -np.inf, upper: PyTree = np.inf):
+        for name, bound in (("lower", lower), ("upper", upper)):
             kinds = [np.asarray(leaf).dtype for leaf in jax.tree.leaves(bound) if not is_traced(leaf)]
             if not all(jnp.issubdtype(kind, jnp.floating) or jnp.issubdtype(kind, jnp.integer) for kind in kinds):
                 raise InputError(name, repr(bound), "real numbers")
             inputs.check_numbers(name, bound)
-        if not is_traced((low, high)):
-            like = high if _is_one(low) else low
-            pairs = zip(*(jax.tree.leaves(_spread(n, b, like)) for n, b in (("low", low), ("high", high))), strict=True)
+        if not is_traced((lower, upper)):
+            like = upper if _is_one(lower) else lower
+            pairs = zip(
+                *(jax.tree.leaves(_spread(n, b, like)) for n, b in (("lower", lower), ("upper", upper))), strict=True
+            )
             if any(np.any(np.asarray(a) > np.asarray(b)) for a, b in pairs):
-                raise InputError("low", low, f"at most high, {high}, in each entry")
-        self.low, self.high = low, high
+                raise InputError("lower", lower, f"at most upper, {upper}, in each entry")
+        self.lower, self.upper = lower, upper
 
     def project(self, v: PyTree) -> PyTree:
         if any(jnp.iscomplexobj(a) for a in jax.tree.leaves(v)):
             raise InputError("v", "complex entries", "real ones, which have an order")
-        low, high = _spread("low", self.low, v), _spread("high", self.high, v)
-        return jax.tree.map(lambda a, b, c: jnp.clip(a, b, c).astype(a.dtype), v, low, high)
+        lower, upper = _spread("lower", self.lower, v), _spread("upper", self.upper, v)
+        return jax.tree.map(lambda a, b, c: jnp.clip(a, b, c).astype(a.dtype), v, lower, upper)
 
     def lmo(self, g: PyTree) -> PyTree:
         """The corner opposite to g; infinite where the box has no bound there."""
-        low, high = _spread("low", self.low, g), _spread("high", self.high, g)
-        return jax.tree.map(lambda a, b, c: jnp.where(a > 0, b, c).astype(a.dtype), g, low, high)
+        lower, upper = _spread("lower", self.lower, g), _spread("upper", self.upper, g)
+        return jax.tree.map(lambda a, b, c: jnp.where(a > 0, b, c).astype(a.dtype), g, lower, upper)
 
 
 class Ball(_Projection):

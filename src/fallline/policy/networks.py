@@ -15,6 +15,7 @@ from jaxtyping import Array, Float
 
 from ..core.errors import InputError, check_count, check_flag
 from ..core.setup import check_key
+from ..parts.nets import mlp
 from .environment import as_environment
 from .units import Units, observation_units
 
@@ -27,9 +28,7 @@ class Network(eqx.Module):
     layers: list[tuple[Array, Array]]
 
     def __call__(self, x: Float[Array, "... inputs"]) -> Float[Array, "... outputs"]:
-        for i, (weights, bias) in enumerate(self.layers):
-            x = (jnp.tanh(x) if i else x) @ weights + bias
-        return x
+        return mlp(self.layers, x, jnp.tanh)
 
 
 @functools.partial(jax.jit, static_argnames=("sizes", "dtype"))

@@ -47,7 +47,7 @@ def recover(
     loss: Loss | str | None = None,
     *,
     prior: Callable[[Any], Any] | None = None,
-    init: str | Callable[[Recovery, Array], PyTree] | PyTree = "auto",
+    x0: str | Callable[[Recovery, Array], PyTree] | PyTree = "auto",
     solver: Solver | None = None,
     noise: float = 0.1,
     steps: int = 1000,
@@ -61,7 +61,7 @@ def recover(
     - `op`, `y`, `structure`, `loss`: see `Recovery`.
     - `prior`: any denoiser, for linear measurements of a real signal. The run is then that of `plug_and_play`, which
       has further settings; of the other arguments here it takes `noise` and `steps`.
-    - `init`: an initial point by name (`"optimal"`, `"truncated"`, `"spectral"`, …, of `STARTS`, for intensities;
+    - `x0`: an initial point by name (`"optimal"`, `"truncated"`, `"spectral"`, …, of `STARTS`, for intensities;
       `"spectral"`, `"signs"` for low rank; `"random"`), a function `(problem, key) -> x0`, or a point. `"auto"` is
       `"optimal"` for intensities, `"spectral"` for low rank, else `"random"`.
     - `solver`: any solver; by default gradient descent with the step size of the loss's paper. Step sizes do not depend
@@ -94,7 +94,7 @@ def recover(
     if prior is not None:
         if not callable(prior):
             raise InputError("prior", type(prior).__name__, "a denoiser: a function from a signal to a signal")
-        others = {"structure": structure, "loss": loss, "init": init, "solver": solver, "stop": stop, **options}
+        others = {"structure": structure, "loss": loss, "x0": x0, "solver": solver, "stop": stop, **options}
         for name, given in others.items():
             if given is not None and not (isinstance(given, str) and given == "auto"):
                 raise InputError(name, type(given).__name__, "none with a prior; `plug_and_play` has its settings")
@@ -102,12 +102,12 @@ def recover(
 
     def solve(op: Any) -> Recovered:
         problem, drawn = Recovery(op, y, structure, loss), check_key(key, "the start")
-        first = _start_of_format_1(problem, init) if first_format(options.get("checkpoint")) == 1 else init
-        chosen, x0 = default_solver(problem) if solver is None else solver, begin(problem, first, drawn)
-        return run(problem, x0, chosen, noise=noise, steps=steps, stop=stop, key=drawn, **options)
+        first = _start_of_format_1(problem, x0) if first_format(options.get("checkpoint")) == 1 else x0
+        chosen, point = default_solver(problem) if solver is None else solver, begin(problem, first, drawn)
+        return run(problem, point, chosen, noise=noise, steps=steps, stop=stop, key=drawn, **options)
 
     is_vector = structure is None or type(structure) is Vector
-    if is_vector and solver is None and isinstance(init, str) and isinstance(stop, str):
+    if is_vector and solver is None and isinstance(x0, str) and isinstance(stop, str):
         return with_even_columns(as_operator(op), solve, options)
     return solve(op)
 
@@ -135,12 +135,12 @@ def run(
     return found
 
 
-def _start_of_format_1(problem: Recovery, init: Any) -> Any:
-    """`init` for a run that began in format 1, whose random vectors had the norm that intensities would tell."""
-    if isinstance(init, str) and init in ("auto", "random") and type(problem.structure) is Vector:
+def _start_of_format_1(problem: Recovery, x0: Any) -> Any:
+    """`x0` for a run that began in format 1, whose random vectors had the norm that intensities would tell."""
+    if isinstance(x0, str) and x0 in ("auto", "random") and type(problem.structure) is Vector:
         norm = jnp.sqrt(jnp.sum(jnp.abs(problem.y)) / problem.gain)
-        return init if problem.loss.phaseless else starts.random(float(norm / problem.scale))
-    return init
+        return x0 if problem.loss.phaseless else starts.random(float(norm / problem.scale))
+    return x0
 
 
 def _rule_of_format_1(checkpoint: Any) -> StoppingRule | None:
@@ -151,27 +151,27 @@ def _rule_of_format_1(checkpoint: Any) -> StoppingRule | None:
     return gradient_norm(float(found[1])) if found else None
 
 
-def begin(problem: Recovery, init: Any, key: Array) -> PyTree:
-    """The starting point from `init`: a name, a function or a point.
+def begin(problem: Recovery, x0: Any, key: Array) -> PyTree:
+    """The starting point from `x0`: a name, a function or a point.
 
     It uses a new key derived from `key`. If the operator was drawn with the same `key`, the initial point would
     otherwise equal one of its rows.
     """
     key = jax.random.fold_in(key, _START)
-    if isinstance(init, str):
-        return _named(problem, init)(problem, key)
-    x0 = as_arrays(init(problem, key) if callable(init) else init)
+    if isinstance(x0, str):
+        return _named(problem, x0)(problem, key)
+    x0 = as_arrays(x0(problem, key) if callable(x0) else x0)
     if type(problem.structure) not in (Vector, PSD, TwoFactors):  # a user's class, whose form is not known here
         return x0
     wanted = eqx.filter_eval_shape(starts.random(), problem, key)
     leaves, form = jax.tree.leaves(x0), jax.tree.leaves(wanted)
     if [np.shape(a) for a in leaves] != [a.shape for a in form]:
         got, expected = (", ".join(map(trees.describe, arrays)) or repr(x0) for arrays in (leaves, form))
-        raise InputError("init", got, f"a name, a function or a point, {expected}")
+        raise InputError("x0", got, f"a name, a function or a point, {expected}")
     return jax.tree.unflatten(jax.tree.structure(wanted), leaves)
 
 
-def _named(problem: Recovery, init: str) -> starts.Start:
+def _named(problem: Recovery, x0: str) -> starts.Start:
     phaseless = problem.loss.phaseless
     known: dict[str, starts.Start] = {}
     if phaseless:
@@ -179,11 +179,11 @@ def _named(problem: Recovery, init: str) -> starts.Start:
     elif not isinstance(problem.structure, Vector):
         known = {"spectral": starts.spectral, "signs": starts.signs}
     known["random"] = starts.random()
-    if init == "auto":
-        init = "optimal" if phaseless else "spectral" if "spectral" in known else "random"
-    if init not in known:
-        raise InputError("init", repr(init), f"one of auto, {', '.join(known)}, a function or a point")
-    return known[init]
+    if x0 == "auto":
+        x0 = "optimal" if phaseless else "spectral" if "spectral" in known else "random"
+    if x0 not in known:
+        raise InputError("x0", repr(x0), f"one of auto, {', '.join(known)}, a function or a point")
+    return known[x0]
 
 
 def default_solver(problem: Recovery) -> Solver:

@@ -104,7 +104,7 @@ def start(name: str, *, alpha: float = 3.0, real: bool | None = None, steps: int
     if real is not None:
         check_flag("real", real)
     check_count("steps", steps, 1)
-    check_choice("init", name, STARTS)
+    check_choice("x0", name, STARTS)
     check_positive("alpha", alpha)
 
     def begin(problem: Recovery, key: Array) -> Array:
@@ -181,7 +181,7 @@ def _low_rank(problem: Recovery, v: Array, key: Array) -> PyTree:
         )
         return vectors * jnp.sqrt(jnp.maximum(values, 0))
     if not isinstance(structure, TwoFactors):
-        raise InputError("init", "a spectral start of linear measurements", "a low-rank structure")
+        raise InputError("x0", "a spectral start of linear measurements", "a low-rank structure")
     left, values, right = leading_svd(times, transposed, op.shape, structure.rank, key, v.dtype)
     return Factors(left * jnp.sqrt(values), right * jnp.sqrt(values))
 

@@ -70,7 +70,7 @@ def notears_topo(
     score: str = "linear",
     penalty: float = 0.1,
     threshold: float | None = None,
-    start: Any = None,
+    x0: Any = None,
     moves: str = "swap",
     acyclicity: str = "logdet",
     small: int | None = None,
@@ -86,7 +86,7 @@ def notears_topo(
       minutes from 20 variables on.
     - `penalty`: λ of the lasso, in units of the least variance of a column.
     - `threshold`: smaller weights are left out of the graph; 0.3 by default, 0.5 for networks.
-    - `start`: the weights that another method found, of shape (d, d), with cycles or without; or an order of the
+    - `x0`: the weights that another method found, of shape (d, d), with cycles or without; or an order of the
       columns. By default a random order, whose variables move to their best places first.
     - `moves`: "swap", "after" or "before"; `acyclicity`: "logdet", "exp" or "poly"; see the module.
     - `small`, `large`: how many pairs are tried at each step, and once at the end; by default up to 100 and 400.
@@ -138,10 +138,10 @@ def notears_topo(
     scored = _score(table, score, float(penalty))
     sorted_ = np.argsort(table.deviations, kind="stable")
     with watched("notears_topo", d) as report:
-        if start is None:
+        if x0 is None:
             order = min(_best_places(scored, draw.permutation(d), draw, report), sorted_, key=scored.loss)
         else:
-            order = _start(start, d)
+            order = _start(x0, d)
         order, losses = _search(scored, order, moves, acyclicity, (int(small), int(large)), int(searches), report)
         ending = Ending.INTERRUPTED if report(d, "") else Ending.CONVERGED
 
@@ -188,10 +188,10 @@ def _start(start: Any, d: int) -> Order:
     except ValueError:  # rows of different lengths
         axes = 0
     if axes != 2:
-        return as_order("start", start, d)
-    weights = as_weights("start", start)
+        return as_order("x0", start, d)
+    weights = as_weights("x0", start)
     if len(weights) != d:
-        raise InputError("start", f"weights of shape {weights.shape}", f"those of {d} columns")
+        raise InputError("x0", f"weights of shape {weights.shape}", f"those of {d} columns")
     return repair(weights).order
 
 

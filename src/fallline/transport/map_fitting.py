@@ -8,7 +8,6 @@ from typing import Any, ClassVar
 import equinox as eqx
 import jax
 import jax.numpy as jnp
-import optax
 from jaxtyping import Array, Float
 
 from ..core.calls import Calls
@@ -19,7 +18,7 @@ from .cost import Cost, costs
 from .monge_map import Frame, Pair, between
 from .sinkhorn import sinkhorn
 
-__all__ = ["FITS", "MapFitting", "entropic_gap", "falling_adam"]
+__all__ = ["FITS", "MapFitting", "entropic_gap"]
 
 FITS = ("energy", "mmd", "sinkhorn")
 _BLUR = 0.05  # ε of the Sinkhorn divergence, as a share of the mean cost
@@ -122,12 +121,3 @@ def _distance(x: Float[Array, "n d"], y: Float[Array, "n d"], fit: str) -> Float
         return jnp.mean(sum(jnp.exp(-squares / (2 * width)) for width in _WIDTHS))
 
     return near(x, x) - 2 * near(x, y)
-
-
-def falling_adam(learning_rate: Any, steps: Any) -> optax.GradientTransformation:
-    """Adam whose learning rate falls to 0, like half a period of a cosine."""
-
-    def rate(count: Any) -> Any:
-        return learning_rate * (1 + jnp.cos(jnp.pi * jnp.minimum(count / steps, 1))) / 2
-
-    return optax.adam(rate)

@@ -57,10 +57,11 @@ from ..core.memory import check_allocation
 from ..core.optimizer import optimizer
 from ..core.setup import check_key
 from ..core.status import Ending
+from ..parts.adam import decaying_adam
 from ..parts.nets import Perceptron
 from ..parts.scaling import column_scales, warn_if_unscaled
 from .cost import costs
-from .map_fitting import FITS, MapFitting, entropic_gap, falling_adam
+from .map_fitting import FITS, MapFitting, entropic_gap
 from .monge_map import Frame, MongeMap, Pair, between, check_points, power_of
 
 __all__ = ["gap", "monge_gap"]
@@ -203,7 +204,7 @@ def monge_gap(
         raise InputError("cost", f"a function whose mean is {unit:g}", "one whose mean is above 0")
     strength, unit, epsilon, steps = float(strength), float(unit), float(epsilon), int(steps)
     problem = MapFitting(x, y, frame, strength, unit, epsilon, function, fit, size)
-    adam = optimizer(falling_adam, learning_rate=float(learning_rate), steps=steps)
+    adam = optimizer(decaying_adam, learning_rate=float(learning_rate), steps=steps)
     run = loop.run(problem, network, adam, steps=steps, stop=None, every=100, key=int(rng.integers(2**31)))
     network, ending = run.x, run.status
     if ending.ending is not Ending.STEP_LIMIT:

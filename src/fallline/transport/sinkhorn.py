@@ -31,7 +31,7 @@ def sinkhorn(
     b: Any = None,
     *,
     eta: Any,
-    start: Plan | None = None,
+    x0: Plan | None = None,
     tolerance: float = 1e-3,
     steps: int = 2000,
 ) -> Plan:
@@ -41,7 +41,7 @@ def sinkhorn(
     - `costs`: `transport.costs(x, y)`.
     - `a`, `b`: the sums, of shapes (n,) and (m,), with equal totals; by default all equal.
     - `eta`: η > 0, in units of one over the costs.
-    - `start`: a plan for similar data, such as that of the last batch, which saves most of the steps.
+    - `x0`: a plan for similar data, such as that of the last batch, which saves most of the steps.
     - `tolerance`: it ends when the `marginal_error` is at most this,
     - `steps`: or after so many updates of both sides.
 
@@ -52,16 +52,16 @@ def sinkhorn(
     """
     if not isinstance(costs, Cost):
         raise InputError("costs", trees.describe(costs), "what `transport.costs` returns")
-    if start is not None and not (isinstance(start, Plan) and start.shape == costs.shape):
-        got = f"a plan of {start.shape}" if isinstance(start, Plan) else type(start).__name__
-        raise InputError("start", got, f"a plan of {costs.shape}")
+    if x0 is not None and not (isinstance(x0, Plan) and x0.shape == costs.shape):
+        got = f"a plan of {x0.shape}" if isinstance(x0, Plan) else type(x0).__name__
+        raise InputError("x0", got, f"a plan of {costs.shape}")
     check_positive("eta", eta)
     check_positive("tolerance", tolerance)
     check_count("steps", steps, 1)
     a, b = weights(costs, a, b)
     eta = real(eta, a)
     kernel = costs.times(eta)
-    begin = (jnp.zeros_like(a), jnp.zeros_like(b)) if start is None else (start.u, start.v)
+    begin = (jnp.zeros_like(a), jnp.zeros_like(b)) if x0 is None else (x0.u, x0.v)
     limit = real(tolerance, a)
     u, v, taken = _scale(*jax.lax.stop_gradient((kernel, a, b, begin, limit, count(steps))))
     return Plan(kernel, *follow(kernel, a, b, u, v), a, b, eta, tolerance=limit, steps=taken)

@@ -28,8 +28,8 @@ from fallline.inference import (
 
 OPTAX_CASES = {
     # With a friction of 1 the velocity is the step, which is 0 where the learning rate is.
-    "sghmc": OptaxCase(sghmc, {"learning_rate": 0.1, "clip": 1.0, "friction": 1.0}, {"seed": 0}),
-    "sgld": OptaxCase(sgld, {"learning_rate": 0.1, "clip": 1.0}, {"seed": 0}),
+    "sghmc": OptaxCase(sghmc, {"learning_rate": 0.1, "clip": 1.0, "friction": 1.0}, {"key": 0}),
+    "sgld": OptaxCase(sgld, {"learning_rate": 0.1, "clip": 1.0}, {"key": 0}),
 }
 
 CALLS = {
@@ -43,8 +43,8 @@ CALLS = {
     adversarial_risk: {"network": NETWORK, "x": ROWS, "y": LABELS, "radius": 0.1, "held_out": True},
     monotone_network: {"layers": [(np.ones((1, 3), np.float32), None, "relu")]},
     running_bound: None,  # of a state in the middle of a run
-    sghmc: {"learning_rate": 0.1, "clip": 1.0, "seed": 0},
-    sgld: {"learning_rate": 0.1, "clip": 1.0, "seed": 0},
+    sghmc: {"learning_rate": 0.1, "clip": 1.0, "key": 0},
+    sgld: {"learning_rate": 0.1, "clip": 1.0, "key": 0},
     sgld_generalization: {
         **{"learning_rate": np.full(3, 0.1), "noise": np.full(3, 0.1), "clip": 1.0, "dimension": 5, "examples": 10},
     },

@@ -46,7 +46,7 @@ def test_iterates_are_the_papers(x64):
         to_h = b.conj().T @ (r * (a @ x))
         to_x = a.conj().T @ (r.conj() * (b @ h))
         h, x = h - eta / np.linalg.norm(x) ** 2 * to_h, x - eta / np.linalg.norm(h) ** 2 * to_x
-    found = blind_deconvolution(codes, data, K, init=start, step_size=eta, steps=6)
+    found = blind_deconvolution(codes, data, K, x0=start, step_size=eta, steps=6)
     np.testing.assert_allclose(np.outer(found.filter, found.signal), np.outer(h, x.conj()), rtol=1e-9)
 
 
@@ -142,8 +142,8 @@ MASKS, PHOTOS, _, _ = photographs(2)
         ({"blur": (3, 20)}, "blur: got (3, 20); expected the filter's shape"),
         ({"blur": (3, 2, 1)}, "blur: got (3, 2, 1); expected the filter's shape"),
         ({"loss": "huber"}, "loss: got 'huber'; expected one of absolute, squared"),
-        ({"init": "signs"}, "init: got 'signs'; expected one of random, spectral"),
-        ({"init": Pair(np.ones(3), np.ones(2))}, "init: got "),
+        ({"x0": "signs"}, "x0: got 'signs'; expected one of random, spectral"),
+        ({"x0": Pair(np.ones(3), np.ones(2))}, "x0: got "),
         ({"step_size": 0}, "step_size: got 0; expected a finite number above 0"),
         ({"incoherence": -1}, "incoherence: got -1; expected a finite number above 0"),
     ],

@@ -31,7 +31,7 @@ def test_all_sources_move_by_one_residual(x64):
         to_h, to_x = np.einsum("skn,sn->sk", back, x.conj()), np.einsum("skn,sk->sn", back, h.conj())
         sizes = [gain[:, None] * np.sum(np.abs(a) ** 2, axis=1, keepdims=True) for a in (h, x)]
         h, x = h - eta / sizes[1] * to_h, x - eta / sizes[0] * to_x
-    found = nonconvex_demixing(codes, data, K, init=start, step_size=eta, steps=5)
+    found = nonconvex_demixing(codes, data, K, x0=start, step_size=eta, steps=5)
     for i in range(S):
         np.testing.assert_allclose(np.outer(found.filter[i], found.signal[i]), np.outer(h[i], x[i]), rtol=1e-8)
 
@@ -40,7 +40,7 @@ def test_all_sources_move_by_one_residual(x64):
 @pytest.mark.parametrize("init", ["spectral", "random"])
 def test_sources_of_different_strength_are_found_from_both_starts(x64, init):
     codes, data, truth = mixed((1, 4, 0.5))
-    found = nonconvex_demixing(codes, data, K, init=init)
+    found = nonconvex_demixing(codes, data, K, x0=init)
     assert found.run.status.converged and pair_distance(found.run.x, truth) < 1e-9
     assert found.signal.shape == (S, N) and found.filter.shape == (S, K) and found.incoherence.shape == (S,)
 

@@ -72,7 +72,7 @@ def test_gradient_descent_is_the_papers_with_a_dense_mask(x64):
         e, b = MASK * (left @ right.T - TRUTH) / SHARE, left.T @ left - right.T @ right
         steps = e @ right + balance / 2 * left @ b, e.T @ left - balance / 2 * right @ b
         left, right = (f - rate / sigma * d for f, d in zip((left, right), steps, strict=True))
-    found = matrix_completion(*DATA, init=start, step_size=rate, balance=balance, steps=5, stop=None)
+    found = matrix_completion(*DATA, x0=start, step_size=rate, balance=balance, steps=5, stop=None)
     np.testing.assert_allclose(found.x.left, left, rtol=1e-7, atol=1e-9)
     np.testing.assert_allclose(found.x.right, right, rtol=1e-7, atol=1e-9)
     e, b = MASK * (left @ right.T - TRUTH), left.T @ left - right.T @ right
@@ -93,7 +93,7 @@ def test_symmetric_gradient_descent_mirrors_and_counts_once(x64):
         problem = completion_problem(rows, columns, SQUARE[rows, columns], (N1, N1), R, psd=True)
         np.testing.assert_allclose(problem.gain, share, rtol=1e-12)
         found = matrix_completion(
-            rows, columns, SQUARE[rows, columns], (N1, N1), R, psd=True, init=jnp.asarray(start), steps=5, stop=None
+            rows, columns, SQUARE[rows, columns], (N1, N1), R, psd=True, x0=jnp.asarray(start), steps=5, stop=None
         )
         np.testing.assert_allclose(found.x, x, rtol=1e-7, atol=1e-9)
 
@@ -113,7 +113,7 @@ def test_projected_gradient_descent_clips_rows(x64):
         clipped += sum(int(np.sum(n > c)) for n, c in zip(lengths, most, strict=True))
         left, right = (f * np.minimum(1, c / n) for f, n, c in zip(moved, lengths, most, strict=True))
     assert clipped > 0
-    found = matrix_completion(*DATA, method="projected_gradient", init=start, incoherence=mu, steps=4, stop=None)
+    found = matrix_completion(*DATA, method="projected_gradient", x0=start, incoherence=mu, steps=4, stop=None)
     np.testing.assert_allclose(found.x.left, left, rtol=1e-7, atol=1e-9)
     np.testing.assert_allclose(found.x.right, right, rtol=1e-7, atol=1e-9)
 
@@ -137,7 +137,7 @@ def test_alternating_least_squares_is_least_squares_row_by_row(x64, ridge):
         right = solved(left, noisy.T, MASK.T)
     found = matrix_completion(
         ROWS, COLUMNS, noisy[ROWS, COLUMNS], (N1, N2), R,
-        method="alternating_least_squares", ridge=ridge, init=start, steps=2, stop=None,
+        method="alternating_least_squares", ridge=ridge, x0=start, steps=2, stop=None,
     )  # fmt: skip
     np.testing.assert_allclose(found.x.left, left, rtol=1e-9, atol=1e-11)
     np.testing.assert_allclose(found.x.right, right, rtol=1e-9, atol=1e-11)
@@ -170,7 +170,7 @@ def test_every_symmetric_method_completes_the_matrix(x64, method):
 
 @pytest.mark.slow
 def test_any_solver_and_a_random_start(x64):
-    found = matrix_completion(*DATA, method=fl.optimizer(optax.lbfgs), init="random", key=1)
+    found = matrix_completion(*DATA, method=fl.optimizer(optax.lbfgs), x0="random", key=1)
     assert found.status.converged and error(found.x, TRUTH) < 1e-6
 
 
@@ -234,7 +234,7 @@ def changed(**other):
         ({"method": "projected_gradient", "incoherence": 0.0}, "incoherence"),
         ({"psd": True, "values": np.ones(len(ROWS))}, "square"),
         ({"psd": True, "method": "alternating_least_squares"}, "psd"),
-        ({"init": "nowhere"}, "init"),
+        ({"x0": "nowhere"}, "x0"),
     ],
 )
 def test_what_cannot_be_used_is_refused(x64, other, what):
@@ -286,5 +286,5 @@ def test_nothing_is_computed_of_the_size_of_the_matrix():
     rows = np.repeat(np.arange(n), 2)
     columns = (rows + np.tile([0, 1], n)) % n
     values = np.random.default_rng(0).uniform(1, 2, 2 * n).astype(np.float32)
-    found = fl.recovery.matrix_completion(rows, columns, values, (n, n), 1, init="random", step_size=0.01, steps=1)
+    found = fl.recovery.matrix_completion(rows, columns, values, (n, n), 1, x0="random", step_size=0.01, steps=1)
     assert found.x.left.shape == (n, 1) and np.isfinite(found.misfit)

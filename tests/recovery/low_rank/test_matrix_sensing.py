@@ -68,7 +68,7 @@ def test_gradient_descent_is_the_papers_with_both_factors_at_once():
             left - eta * (e @ right + 0.25 * left @ b),
             right - eta * (e.T @ left - 0.25 * right @ b),
         )
-    end = matrix_sensing(OP, jnp.asarray(Y), R, init=START, step_size=0.3, balance=0.5, steps=7, stop=None)
+    end = matrix_sensing(OP, jnp.asarray(Y), R, x0=START, step_size=0.3, balance=0.5, steps=7, stop=None)
     np.testing.assert_allclose(end.x.left, left, rtol=1e-9)
     np.testing.assert_allclose(end.x.right, right, rtol=1e-9)
 
@@ -80,7 +80,7 @@ def test_gradient_descent_on_one_factor_symmetrizes_the_back_projection():
     for _ in range(7):
         e = back(SQUARE, SQUARE @ (x @ x.T).ravel() - PSD_Y, (N1, N1))
         x = x - eta * (e + e.T) / 2 @ x
-    end = matrix_sensing(SQUARE_OP, jnp.asarray(PSD_Y), R, psd=True, init=START.left, step_size=0.3, steps=7, stop=None)
+    end = matrix_sensing(SQUARE_OP, jnp.asarray(PSD_Y), R, psd=True, x0=START.left, step_size=0.3, steps=7, stop=None)
     np.testing.assert_allclose(end.x, x, rtol=1e-9)
 
 
@@ -137,7 +137,7 @@ def test_scaled_gradient_is_the_formula():
             left - 0.5 * e @ right @ np.linalg.inv(right.T @ right),
             right - 0.5 * e.T @ left @ np.linalg.inv(left.T @ left),
         )
-    end = matrix_sensing(OP, jnp.asarray(Y), R, method="scaled", init=START, steps=5, stop=None)
+    end = matrix_sensing(OP, jnp.asarray(Y), R, method="scaled", x0=START, steps=5, stop=None)
     np.testing.assert_allclose(end.x.left, left, rtol=1e-8)
     np.testing.assert_allclose(end.x.right, right, rtol=1e-8)
 
@@ -148,7 +148,7 @@ def test_scaled_gradient_of_one_factor_is_the_formula():
         e = back(SQUARE, SQUARE @ (x @ x.T).ravel() - PSD_Y, (N1, N1))
         x = x - 0.4 * (e + e.T) / 2 @ x @ np.linalg.inv(x.T @ x)
     end = matrix_sensing(
-        SQUARE_OP, jnp.asarray(PSD_Y), R, psd=True, method="scaled", init=START.left, step_size=0.4, steps=5, stop=None
+        SQUARE_OP, jnp.asarray(PSD_Y), R, psd=True, method="scaled", x0=START.left, step_size=0.4, steps=5, stop=None
     )
     np.testing.assert_allclose(end.x, x, rtol=1e-8)
 
@@ -156,9 +156,7 @@ def test_scaled_gradient_of_one_factor_is_the_formula():
 def test_scaled_products_do_not_see_how_the_factors_share_them():
     turn = jnp.asarray([[3.0, 1.0], [0.5, 2.0]])
     other = Factors(START.left @ turn, START.right @ jnp.linalg.inv(turn).T)
-    ends = [
-        matrix_sensing(OP, jnp.asarray(Y), R, method="scaled", init=x, steps=5, stop=None).x for x in (START, other)
-    ]
+    ends = [matrix_sensing(OP, jnp.asarray(Y), R, method="scaled", x0=x, steps=5, stop=None).x for x in (START, other)]
     np.testing.assert_allclose(product(ends[0]), product(ends[1]), rtol=1e-8)
 
 
@@ -199,7 +197,7 @@ def test_projection_is_the_truncated_svd_of_a_gradient_step():
         moved = matrix - 0.6 * back(ROWS, ROWS @ matrix.ravel() - Y, (N1, N2))
         u, s, vt = np.linalg.svd(moved)
         matrix = u[:, :R] * s[:R] @ vt[:R]
-    end = matrix_sensing(OP, jnp.asarray(Y), R, method="projection", init=START, step_size=0.6, steps=4, stop=None)
+    end = matrix_sensing(OP, jnp.asarray(Y), R, method="projection", x0=START, step_size=0.6, steps=4, stop=None)
     np.testing.assert_allclose(product(end.x), matrix, atol=1e-9)
     np.testing.assert_allclose(end.x.left.T @ end.x.left, end.x.right.T @ end.x.right, atol=1e-9)
 
@@ -265,7 +263,7 @@ def test_each_counted_gradient_is_one_product_with_a_and_one_with_its_adjoint(so
 @pytest.mark.parametrize("init", ["spectral", "random"])
 @pytest.mark.parametrize("method", METHODS)
 def test_every_method_recovers_from_both_starts(method, init):
-    end = matrix_sensing(OP, jnp.asarray(Y), R, method=method, init=init, steps=3000)
+    end = matrix_sensing(OP, jnp.asarray(Y), R, method=method, x0=init, steps=3000)
     assert end.status.converged
     assert relative_error(product(end.x), MATRIX) < 1e-6
 
@@ -274,7 +272,7 @@ def test_every_method_recovers_from_both_starts(method, init):
 @pytest.mark.parametrize("init", ["spectral", "random"])
 @pytest.mark.parametrize("method", ["gradient", "scaled", "lbfgs"])
 def test_every_method_for_one_factor_recovers_from_both_starts(method, init):
-    end = matrix_sensing(SQUARE_OP, jnp.asarray(PSD_Y), R, psd=True, method=method, init=init, steps=3000)
+    end = matrix_sensing(SQUARE_OP, jnp.asarray(PSD_Y), R, psd=True, method=method, x0=init, steps=3000)
     assert end.status.converged
     assert relative_error(end.x @ end.x.T, PSD_MATRIX) < 1e-6
 

@@ -90,7 +90,7 @@ def test_the_iterates_are_those_of_the_paper(x64, method, case):
     for t in range(1, STEPS + 1):
         expected = UPDATES[method](expected, a, y, np.mean(y), t)
     shape = op.shape
-    solution = phase_retrieval(op, y.reshape(op.out_shape), method, init=z.reshape(shape), steps=STEPS, stop=None)
+    solution = phase_retrieval(op, y.reshape(op.out_shape), method, x0=z.reshape(shape), steps=STEPS, stop=None)
     assert int(solution.steps) == STEPS
     np.testing.assert_allclose(solution.x, expected.reshape(shape), rtol=1e-11, atol=1e-12)
 
@@ -107,7 +107,7 @@ def test_alternating_solves_the_least_squares_problem_of_the_phases(x64):
     assert int(solution.calls.gradient) == 4 + int(solution.state.products)
     quaternary, _, x, rng = _masks()
     y = np.abs(np.asarray(quaternary.mv(x.reshape(3, 4)))) ** 2
-    single = phase_retrieval(quaternary, y, "alternating", init=x.reshape(3, 4) * 1.1 + 0.1, steps=2, stop=None)
+    single = phase_retrieval(quaternary, y, "alternating", x0=x.reshape(3, 4) * 1.1 + 0.1, steps=2, stop=None)
     assert int(single.state.products) == 2  # A*A is a multiple of the identity: one product a step
 
 
@@ -164,9 +164,9 @@ def test_wirtinger_flow_that_diverges_is_run_again_with_a_smaller_step_and_says_
     a, x = rng.standard_t(3, (80, 10)), rng.standard_normal(10)  # heavy tails: μ = 0.2 is beyond stability
     y, z = (a @ x) ** 2, 1.05 * x
     with pytest.warns(UserWarning, match=r"wirtinger diverged at step \d+ with step_size 0.2; run again with 0.1"):
-        solution = phase_retrieval(a, y, "wirtinger", init=z)
+        solution = phase_retrieval(a, y, "wirtinger", x0=z)
     assert solution.status.converged and _distance(np.asarray(solution.x), x) < 1e-6
-    asked = phase_retrieval(a, y, "wirtinger", init=z, step_size=0.2)
+    asked = phase_retrieval(a, y, "wirtinger", x0=z, step_size=0.2)
     assert asked.status.name == "diverged"
 
 
@@ -204,7 +204,7 @@ def test_a_real_signal_behind_a_complex_operator_stays_real_and_is_found(x64):
     solution = phase_retrieval(op, np.abs(a @ x) ** 2, real=True)
     assert not np.iscomplexobj(solution.x) and _distance(np.asarray(solution.x), x) < 1e-6
     z = x + 0.1
-    assert not np.iscomplexobj(phase_retrieval(op, np.abs(a @ x) ** 2, init=z, steps=3).x)
+    assert not np.iscomplexobj(phase_retrieval(op, np.abs(a @ x) ** 2, x0=z, steps=3).x)
 
 
 def test_one_plain_fourier_transform_does_not_tell_the_signal(x64):
@@ -215,7 +215,7 @@ def test_one_plain_fourier_transform_does_not_tell_the_signal(x64):
     y = np.abs(np.fft.fft(x)) ** 2
     np.testing.assert_allclose(np.abs(np.fft.fft(np.roll(x[::-1], 3))) ** 2, y, rtol=1e-10)
     with pytest.warns(UserWarning, match="16 measurements of 16"):
-        solution = phase_retrieval(plain, y, "amplitude", real=True, init="random", steps=500)
+        solution = phase_retrieval(plain, y, "amplitude", real=True, x0="random", steps=500)
     assert float(solution.value) < 1e-8
     assert _distance(np.asarray(solution.x), x) > 0.1
 
@@ -245,7 +245,7 @@ def test_single_precision_ends_near_the_signal(x32):
     ("arguments", "message"),
     [
         ({"method": "wirtingr"}, "method: got 'wirtingr'.*did you mean 'wirtinger'"),
-        ({"init": "spectrl"}, "init: got 'spectrl'"),
+        ({"x0": "spectrl"}, "x0: got 'spectrl'"),
         ({"method": "lbfgs", "step_size": 0.1}, "step_size: got 0.1; expected none: lbfgs has no step size"),
         ({"step_size": -1.0}, "step_size: got -1.0"),
         ({"key": "a"}, "key: got str"),

@@ -77,7 +77,7 @@ def test_the_answer_does_not_depend_on_the_scale_of_the_rows(x64):
 def test_a_random_start_recovers_the_signal_up_to_its_sign(x64):
     a, truth, y, _ = data()
     solver = random_init_phase_retrieval(0.1, truth)
-    run = recover(a, y, loss=Intensity(), init="random", solver=solver, steps=500, record=("signal", "perpendicular"))
+    run = recover(a, y, loss=Intensity(), x0="random", solver=solver, steps=500, record=("signal", "perpendicular"))
     assert run.status.converged
     assert min(np.linalg.norm(run.x - truth), np.linalg.norm(run.x + truth)) <= 1e-7 * np.linalg.norm(truth)
     distance = np.hypot(run.history["signal"] - np.linalg.norm(truth), run.history["perpendicular"])

@@ -52,7 +52,7 @@ def test_a_large_shift_never_lowers_the_objective_where_none_ends_in_a_cycle(x64
     points = [np.asarray(projected_power(matrix, unit_entries, start, shift=alpha, steps=k).x) for k in range(1, 6)]
     assert np.all(np.diff([x @ matrix @ x for x in [start, *points]]) >= -1e-9)
     assert not projected_power(matrix, unit_entries, np.ones(9), steps=50).settled
-    assert phase_synchronization(matrix, init="random").status.ending != Ending.STEP_LIMIT
+    assert phase_synchronization(matrix, x0="random").status.ending != Ending.STEP_LIMIT
 
 
 @pytest.mark.parametrize("level", [0.25, 0.9])
@@ -65,7 +65,7 @@ def test_the_dual_bound_is_that_of_dense_eigenvalues(x64, level):
     np.testing.assert_allclose(found.agreement, found.value / (np.abs(matrix).sum() - np.trace(np.abs(matrix))))
     if level == 0.25:
         assert found.status.converged and found.gap < 1e-12 and 0.15 < found.noise < 0.3
-        np.testing.assert_allclose(found.x, phase_synchronization(matrix, init="random", key=5).x, atol=1e-8)
+        np.testing.assert_allclose(found.x, phase_synchronization(matrix, x0="random", key=5).x, atol=1e-8)
         assert abs(np.vdot(found.x, z)) / N > 0.97
     else:
         assert not found.status.converged and found.gap > 0.03 and "better" in str(found)
@@ -95,7 +95,7 @@ def test_matrices_are_found_in_the_same_loop(x64, group, init):
             truth[:, :, 0] *= np.linalg.det(truth)[:, None]
     pairs = np.einsum("iab,jcb->ijac", truth, truth)
     pairs[0, 5] = pairs[5, 0] = 0
-    found = phase_synchronization(pairs, group, init=init)
+    found = phase_synchronization(pairs, group, x0=init)
     np.testing.assert_allclose(found.x, truth @ truth[0].T, atol=1e-7)
     assert found.status.converged and found.noise < 1e-6
 
@@ -153,7 +153,7 @@ GOOD = noisy(0.1, n=5)[1]
         (np.kron(np.eye(2), np.ones((2, 2))), {}, "2 groups of items without a pair between them .items 0 and 2"),
         (GOOD, {"group": "signs"}, "^group: got 'signs' with a matrix of complex numbers"),
         (GOOD, {"group": "phase"}, "did you mean 'phases'"),
-        (GOOD, {"init": "ones"}, "^init"),
+        (GOOD, {"x0": "ones"}, "^x0"),
         (GOOD, {"shift": -1.0}, "^shift"),
         (GOOD, {"steps": 0}, "^steps"),
     ],

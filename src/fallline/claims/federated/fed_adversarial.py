@@ -31,7 +31,7 @@ def _digits(scale: Scale, seeds: int) -> Built:
 
     @functools.cache
     def robustness(radius: float) -> list[Any]:
-        method = fed_adversarial(0.1, radius, attack_step_size=0.03, box=(0, 1)) if radius else fed_avg(0.1)
+        method = fed_adversarial(0.1, radius, attack_step_size=0.03, lower=0, upper=1) if radius else fed_avg(0.1)
         runs = [loop.run(problem, network(seed, 128), method, steps=rounds, key=seed) for seed in range(seeds)]
         return [[float(_attacked(run.x, *testing(), size)) for size in RADII] for run in runs]
 
@@ -40,7 +40,7 @@ def _digits(scale: Scale, seeds: int) -> Built:
 
 @jax.jit
 def _attacked(model: Any, pixels: Array, labels: Array, radius: float) -> Array:
-    how = dict[str, Any](steps=20, step_size=radius / 10, box=(0, 1), key=0)
+    how = dict[str, Any](steps=20, step_size=radius / 10, lower=0, upper=1, key=0)
     return accuracy(model, (worst_inputs(lambda z: losses(model, (z, labels)), pixels, radius, **how)[0], labels))
 
 

@@ -72,7 +72,10 @@ QUERIES = Claim(
     tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 10},
     build=_quadratics,
-    measure=lambda track, runs, nearest: {"FZooS": runs(fzoos, box=(0, 1), nearest=nearest), "FedZO": runs(fed_zo)},
+    measure=lambda track, runs, nearest: {
+        "FZooS": runs(fzoos, lower=0, upper=1, nearest=nearest),
+        "FedZO": runs(fed_zo),
+    },
     method={"nearest": 150},
     control={"nearest": 6},
     differs="the process sees the 6 nearest queries, as many as one step makes, and not the trajectory",

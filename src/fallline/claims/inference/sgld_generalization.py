@@ -61,7 +61,7 @@ def _advance(carry: Any, data: Any, n: Array, steps: Array, colder: Array, befor
     def one(carry: Any, data: Any) -> Any:
         x, y, places = data
         update = SAMPLERS[sampler](
-            _rate, CLIP, noise=lambda t: jnp.sqrt(_rate(t) / colder) * _rate(t) ** before, seed=0
+            _rate, CLIP, noise=lambda t: jnp.sqrt(_rate(t) / colder) * _rate(t) ** before, key=0
         )  # the seed is that of the state
 
         def step(_: Any, carry: Any) -> Any:
@@ -89,7 +89,7 @@ def _gaps(
 ) -> dict[str, Any]:
     """Errors, gap and bound after each number of passes over the data; the accountant is `told` how cold it is."""
     x, y, places = _data(seeds)
-    starts = jax.vmap(lambda key: SAMPLERS[sampler](_rate, CLIP, seed=key).init(jnp.zeros(DIMENSION)))
+    starts = jax.vmap(lambda key: SAMPLERS[sampler](_rate, CLIP, key=key).init(jnp.zeros(DIMENSION)))
     state = starts(jax.random.split(jax.random.key(0), seeds))
     carry, done, found = (jnp.zeros((seeds, DIMENSION)), state), 0, {}
     numbers = (jnp.asarray(float(colder)), jnp.asarray(float(before)))  # arrays of one dtype: one program

@@ -25,7 +25,6 @@ from ..seeds import shifted
 __all__ = ["CLAIMS"]
 
 RADIUS = 0.2  # of the attacks in training, and of those that are judged
-BOX = (0, 1)
 WIDTH = 200
 
 
@@ -60,7 +59,7 @@ def _train(start: DenseNetwork, data: Any, radius: Array, key: Array, steps: Arr
         choose, attack = jax.random.split(jax.random.fold_in(key, i))
         rows = jax.random.randint(choose, (64,), 0, len(data[0]))
         batch = jax.tree.map(lambda a: a[rows], data)
-        robust = adversarial(_losses, radius, steps=most, box=BOX, key=attack)
+        robust = adversarial(_losses, radius, steps=most, lower=0, upper=1, key=attack)
         slope = jax.grad(lambda network: jnp.mean(robust(network, batch)))(carry[0])
         change, state = update.update(slope, carry[1])
         return optax.apply_updates(carry[0], change), state
@@ -89,7 +88,7 @@ def _test(count: int) -> tuple[np.ndarray, np.ndarray]:
 
 @functools.cache
 def _accuracy(seed: int, steps: int, radius: float, count: int, radii: tuple[float, ...]) -> RobustAccuracy:
-    return robust_accuracy(_network(seed, steps, radius), *_test(count), radii, box=BOX)
+    return robust_accuracy(_network(seed, steps, radius), *_test(count), radii, lower=0, upper=1)
 
 
 def _attacked(track: Track, count: int, radii: tuple[float, ...], steps: int, seeds: int, radius: float) -> Measured:
@@ -97,7 +96,9 @@ def _attacked(track: Track, count: int, radii: tuple[float, ...], steps: int, se
     runs = []
     for seed in track(range(seeds), "seeds"):
         found, plain = (_accuracy(seed, steps, at, count, radii) for at in (radius, 0.0))
-        attack = functools.partial(robust_accuracy, _network(seed, steps, radius), *_test(count), RADIUS, box=BOX)
+        attack = functools.partial(
+            robust_accuracy, _network(seed, steps, radius), *_test(count), RADIUS, lower=0, upper=1
+        )
         one_step = attack(steps=1, restarts=0, prove=False)
         transferred = attack(source=_network(100, steps, 0.0), prove=False)
         runs.append(
@@ -168,7 +169,7 @@ def _maxima(track: Track, steps: int, length: float, **_: Any) -> Measured:
     found: dict[str, Any] = {}
     for name, radius in track({"trained on clean digits": 0.0, "trained under attack": RADIUS}.items(), "networks"):
         loss = Partial(_loss_of, _network(0, steps, radius), jnp.asarray(labels))
-        attack = functools.partial(worst_inputs, loss, pixels, RADIUS, box=BOX, step_size=length)
+        attack = functools.partial(worst_inputs, loss, pixels, RADIUS, lower=0, upper=1, step_size=length)
         reached = np.stack([attack(key=shifted(key))[1] for key in range(20)])
         rise = np.mean(reached, axis=0) - np.asarray(loss(jnp.asarray(pixels)))
         rise = np.maximum(rise, 1e-6)  # nothing rose where all attacks stay at the input

@@ -165,7 +165,7 @@ def _sweeps(track: Track, pairs: Sequence[Any], method: str) -> Measured:
     for truth, mask in track(pairs, "seeds"):
         i, j = np.nonzero(mask)
         values = np.sum(np.asarray(truth.left)[i] * np.asarray(truth.right)[j], axis=1)
-        found = matrix_completion(i, j, values, mask.shape, 4, method=method, init="spectral", steps=40, stop=None)
+        found = matrix_completion(i, j, values, mask.shape, 4, method=method, x0="spectral", steps=40, stop=None)
         measured["error"].append(float(product_distance(found.x, truth)))
         measured["values"].append(np.asarray(found.history["value"]).tolist())
     return measured
@@ -211,7 +211,7 @@ def _scene(scale: Scale, seeds: int) -> Built:
 
 def _unseen(track: Track, matrix: Any, masks: Sequence[Any], rank: int) -> Measured:
     measured: dict[str, Any] = {"unseen": [], "column means": []}
-    how: dict[str, Any] = {"method": "alternating_least_squares", "ridge": 1e-4, "init": "random", "steps": 15}
+    how: dict[str, Any] = {"method": "alternating_least_squares", "ridge": 1e-4, "x0": "random", "steps": 15}
     for mask in track(masks, "masks"):
         i, j = np.nonzero(mask)
         found = matrix_completion(i, j, matrix[i, j], mask.shape, rank, stop=None, **how)

@@ -35,7 +35,7 @@ def _sum(seed: int, k: int, m: int, noise: float = 0.0, symbols: Any = None) -> 
 ROWS: dict[str, dict[str, Any]] = {
     "K = 20": {"k": 20},
     "K = 50": {"k": 50},
-    "K = 20, random start": {"k": 20, "init": "random"},
+    "K = 20, random start": {"k": 20, "x0": "random"},
     "K = 20, small steps": {"k": 20, "step_size": 0.1},
 }
 

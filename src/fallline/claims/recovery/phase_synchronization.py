@@ -65,7 +65,7 @@ def _ends(track: Track, drawn: Mapping[Any, Any], **how: Any) -> Measured:
     """For each level of noise, by seed: whether it is the maximum, how far the two ends are apart, the verdict."""
     measured: dict[str, Any] = {}
     for (level, _), (_, matrix) in track(drawn.items(), "runs"):
-        one, other = (phase_synchronization(matrix, init=init, **how) for init in ("spectral", "random"))
+        one, other = (phase_synchronization(matrix, x0=init, **how) for init in ("spectral", "random"))
         turn = np.vdot(one.x, other.x)
         apart = float(np.linalg.norm(other.x - one.x * turn / abs(turn)) / np.sqrt(len(matrix)))
         seen = {
@@ -152,7 +152,7 @@ NEARER = Claim(
         scale, seeds, (BETTER,) if scale is Scale.SMOKE else (*PROVABLE, BETTER, BEYOND)
     ),
     measure=_correlations,
-    control={"init": "random", "steps": 1},
+    control={"x0": "random", "steps": 1},
     differs="one step from a random start in the place of the run",
     judge=_is_nearer,
     draw=_draw_correlations,

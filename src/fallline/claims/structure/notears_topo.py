@@ -80,7 +80,7 @@ def _found(track: Track, instances: Sequence[Instance], own_units: bool) -> Meas
         found = notears_topo(given, threshold=0)
         true = OrderLoss(np.cov(given.T, bias=True)).loss(order)
         kept = np.abs(found.weights * units[:, None] / units) >= THRESHOLD
-        refitted = notears_topo(table, start=_notears(len(order), int(np.count_nonzero(weights)), seed))
+        refitted = notears_topo(table, x0=_notears(len(order), int(np.count_nonzero(weights)), seed))
         rows.append(
             {
                 "TOPO": found.fit.loss - true,
@@ -148,7 +148,7 @@ def _of_many(track: Track, instances: Sequence[Instance], best_places: bool) -> 
     for seed, (table, _, order) in enumerate(track(instances, "graphs")):
         start = None if best_places else np.random.default_rng(shifted(seed)).permutation(len(order))
         true = OrderLoss(np.cov(table.T, bias=True)).loss(order)
-        above.append(notears_topo(table, start=start).fit.loss - true)
+        above.append(notears_topo(table, x0=start).fit.loss - true)
     return {"above": above}
 
 

@@ -68,7 +68,7 @@ def blind_deconvolution(
     mode: str = "circular",
     loss: str = "squared",
     incoherence: float | None = None,
-    init: str | Pair = "spectral",
+    x0: str | Pair = "spectral",
     step_size: float = 0.5,
     noise: float = 0.1,
     steps: int = 2000,
@@ -85,7 +85,7 @@ def blind_deconvolution(
       `scipy.signal.convolve(mask * signal, blur, mode="same")`.
     - `loss`: `"squared"`, or `"absolute"` where some data are grossly wrong.
     - `incoherence`: a bound on μ² of the blur, which turns on the regularizer.
-    - `init`, `step_size`, `noise`, `steps`, `key`: as for `nonconvex_demixing`.
+    - `x0`, `step_size`, `noise`, `steps`, `key`: as for `nonconvex_demixing`.
 
     **Returns:** a `Deconvolved` with `signal` and `filter`; `print` it to read how well they explain the data.
 
@@ -112,7 +112,7 @@ def blind_deconvolution(
     if np.ndim(codes) < 2:
         raise InputError("codes", trees.describe(codes), "masks of shape (L, *signal), or a matrix of shape (m, n)")
     taps = check_taps("blur", blur, np.shape(codes)[1:] if np.ndim(data) > 1 else np.shape(codes)[:1])
-    options: Mapping[str, Any] = {"loss": loss, "incoherence": incoherence, "init": init, "step_size": step_size}
+    options: Mapping[str, Any] = {"loss": loss, "incoherence": incoherence, "x0": x0, "step_size": step_size}
     found = nonconvex_demixing(codes[None], data, taps, mode=mode, noise=noise, steps=steps, key=key, **options)
     alone = (found.signal[0], found.filter[0], found.incoherence[0])
     return eqx.tree_at(lambda f: (f.signal, f.filter, f.incoherence), found, alone)

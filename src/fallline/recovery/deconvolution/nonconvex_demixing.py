@@ -16,7 +16,7 @@ sources moved at once by one residual, r = Σᵢ hᵢ ∗ (Cᵢ xᵢ) − y:
 | h_i, x_i, η    | `filter[i]`, `signal[i]`, `step_size`             |
 
 Source: J. Dong and Y. Shi, *Nonconvex Demixing From Bilinear Measurements*, IEEE Transactions on Signal Processing 66
-(2018, arXiv 1809.06796), Algorithm 1; `init="random"`: the same, *Blind Demixing via Wirtinger Flow with Random
+(2018, arXiv 1809.06796), Algorithm 1; `x0="random"`: the same, *Blind Demixing via Wirtinger Flow with Random
 Initialization*, AISTATS 2019.
 
 Guarantee: for Gaussian codes and m ≳ s² μ² κ² max(K, N) log⁸ m, κ the ratio of the largest to the smallest source,
@@ -131,7 +131,7 @@ def nonconvex_demixing(
     mode: str = "circular",
     loss: str = "squared",
     incoherence: float | None = None,
-    init: str | Pair = "spectral",
+    x0: str | Pair = "spectral",
     step_size: float = 0.5,
     noise: float = 0.1,
     steps: int = 2000,
@@ -147,7 +147,7 @@ def nonconvex_demixing(
     - `mode`: `"circular"`, or `"same"` for the centered convolution of `scipy.signal.convolve(…, mode="same")`.
     - `loss`: `"squared"`, or `"absolute"` where some data are grossly wrong.
     - `incoherence`: a bound on μ² of the filters, which turns on the regularizer.
-    - `init`: `"spectral"`, `"random"` or a `Pair(filter, signal)` of arrays with a leading axis of sources.
+    - `x0`: `"spectral"`, `"random"` or a `Pair(filter, signal)` of arrays with a leading axis of sources.
     - `step_size`: η, which does not depend on the units of the data; the largest one, since it is halved where it
       fails. For `"absolute"` it is the length of the first step, relative to the pairs.
     - `noise`: the largest relative misfit with which a run counts as converged.
@@ -189,7 +189,7 @@ def nonconvex_demixing(
     if not is_traced(data) and not np.any(np.asarray(data)):
         raise InputError("data", "all zeros", "data of a signal other than 0")
     backs: list[Any] = []
-    if isinstance(init, str) and not (masked or is_traced(codes) or jnp.iscomplexobj(codes)):
+    if isinstance(x0, str) and not (masked or is_traced(codes) or jnp.iscomplexobj(codes)):
         matrices, backs = map(list, zip(*map(even_columns, np.asarray(codes)), strict=True))
         codes = np.stack(matrices)
     is_real = not (jnp.iscomplexobj(codes) or jnp.iscomplexobj(data))
@@ -199,7 +199,7 @@ def nonconvex_demixing(
         warn(f"data: {data.size} numbers for {unknowns} unknowns, so that many answers explain them; measure more")
 
     robust, y = loss == "absolute", jnp.asarray(data if masked else data[None])
-    problem, x0, unit = _prepared(op, y, incoherence, _checked_start(op, init), check_key(key, "the start"), robust)
+    problem, x0, unit = _prepared(op, y, incoherence, _checked_start(op, x0), check_key(key, "the start"), robust)
     solver = PairSubgradient(step_size) if robust else PairDescent(step_size)
     fit: Any = problem  # `run` asks a problem for its misfit alone
     found = run(fit, x0, solver, noise=noise, stop="auto", steps=steps)
@@ -221,19 +221,19 @@ def _is_undetermined(data: int, unknowns: int, taps: int) -> bool:
     return data < unknowns or (data == unknowns and taps > 1)
 
 
-def _checked_start(op: Convolutions, init: Any) -> str | Pair:
-    if isinstance(init, str):
-        check_choice("init", init, _STARTS)
-        return init
-    start = as_pair("init", init, ((len(op.gain), *op.taps), (len(op.gain), *op.signal)))
+def _checked_start(op: Convolutions, x0: Any) -> str | Pair:
+    if isinstance(x0, str):
+        check_choice("x0", x0, _STARTS)
+        return x0
+    start = as_pair("x0", x0, ((len(op.gain), *op.taps), (len(op.gain), *op.signal)))
     if not is_traced(start) and not all(np.any(np.asarray(a), axis=tuple(range(1, a.ndim))).all() for a in start):
-        raise InputError("init", "zeros for a source", "a start that can move: filters and signals other than 0")
+        raise InputError("x0", "zeros for a source", "a start that can move: filters and signals other than 0")
     return start
 
 
 @eqx.filter_jit
 def _prepared(
-    op: Convolutions, y: Array, incoherence: Any, init: str | Pair, key: Array, robust: bool
+    op: Convolutions, y: Array, incoherence: Any, x0: str | Pair, key: Array, robust: bool
 ) -> tuple[PairFit, Pair, Array]:
     """The problem for data of norm 1, the start, and the norm of the data."""
     largest = jnp.max(modulus(y))  # prevents overflow in float32 for data in extreme units
@@ -246,9 +246,9 @@ def _prepared(
         trusted = times(jnp.where(size > most, most / jnp.where(size > 0, size, 1), 1), y)
     norm = jnp.linalg.norm(trusted.reshape(-1))
     problem = PairFit(op, op.measured(y / norm), incoherence, robust)
-    if isinstance(init, Pair):
-        return problem, Pair(init.filter, init.signal / (norm * largest)), norm * largest
-    if init == "spectral":
+    if isinstance(x0, Pair):
+        return problem, Pair(x0.filter, x0.signal / (norm * largest)), norm * largest
+    if x0 == "spectral":
         return problem, op.spectral(trusted / norm), norm * largest
     like = jax.eval_shape(op.spectral, trusted)
     drawn = trees.normal_like(key, like)

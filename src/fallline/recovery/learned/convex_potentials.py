@@ -26,6 +26,7 @@ from ...core import loop
 from ...core.optimizer import optimizer
 from ...core.problem import Problem
 from ...core.stopping import gradient_norm
+from ...parts.adam import decaying_adam
 from ...parts.nets import convolve, halved
 
 __all__ = ["ConvexPotential", "adam_within_convex", "conjugates"]
@@ -98,11 +99,7 @@ def adam_within_convex(learning_rate: Any, steps: Any) -> optax.GradientTransfor
 
     The learning rate falls to 0 over `steps`, like half a period of a cosine.
     """
-
-    def rate(count: Any) -> Any:
-        return learning_rate * (1 + jnp.cos(jnp.pi * jnp.minimum(count / steps, 1))) / 2
-
-    return optax.chain(optax.adam(rate), optax.masked(optax.keep_params_nonnegative(), _is_mixing))
+    return optax.chain(decaying_adam(learning_rate, steps), optax.masked(optax.keep_params_nonnegative(), _is_mixing))
 
 
 def _is_mixing(network: PyTree) -> PyTree:

@@ -64,6 +64,7 @@ from ...core.result import Quality, Result
 from ...core.setup import check_key
 from ...core.solution import Solution
 from ...core.status import Ending, Status
+from ...parts.adam import decaying_adam
 from ...parts.nets import Perceptron
 from ..operators import Operator, as_operator
 from .gram import BATCH, Gram, measured
@@ -144,13 +145,10 @@ class RestorationLoss(EmpiricalRisk):
 def _adam(learning_rate: Any, steps: int, weight_decay: Any) -> optax.GradientTransformation:
     """Adam with a step size that falls to 0 along a cosine; the weights of the network decay, η and λ do not."""
 
-    def rate(count: Any) -> Any:
-        return learning_rate * (1 + jnp.cos(jnp.pi * jnp.minimum(count / steps, 1))) / 2
-
     def decaying(x: Any) -> Any:
         return eqx.tree_at(lambda x: x.log_rate, jax.tree.map(lambda _: True, x), False)
 
-    return optax.adamw(rate, weight_decay=weight_decay, mask=decaying)
+    return decaying_adam(learning_rate, steps, weight_decay=weight_decay, mask=decaying)
 
 
 @dataclasses.dataclass(frozen=True, repr=False, eq=False)

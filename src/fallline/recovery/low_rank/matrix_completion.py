@@ -153,7 +153,7 @@ def matrix_completion(
     balance: float = 0.5,
     ridge: float = 0.0,
     incoherence: float | None = None,
-    init: Any = "auto",
+    x0: Any = "auto",
     steps: int = 1000,
     noise: float = 0.1,
     stop: StoppingRule | None | str = "auto",
@@ -173,11 +173,11 @@ def matrix_completion(
     - `balance`: λ of the penalty on LᵀL − RᵀR, for the two gradient methods on `Factors`.
     - `ridge`: of alternating least squares, in the units of the data; needed where a row has fewer entries than `rank`.
     - `incoherence`: μ ≥ 1 for projected gradient descent; by default computed from the initial point.
-    - `init`: `"spectral"`, `"random"` (at the data's scale), a function `(problem, key) -> x0`, or a point. `"auto"` is
+    - `x0`: `"spectral"`, `"random"` (at the data's scale), a function `(problem, key) -> x0`, or a point. `"auto"` is
       random for alternating least squares, else spectral.
     - `noise`, `steps`, `stop`, `key`, `options`: as for `recover`; the misfit is that of the known entries.
     - `standardize`: whether each column is divided by its mean absolute entry, so that all count alike in the fit and
-      its misfit. `x` is in the units that were given. Not with `psd`, nor with a point as `init`.
+      its misfit. `x` is in the units that were given. Not with `psd`, nor with a point as `x0`.
 
     **Returns:** the `Solution`, with its `misfit`; `x` is `Factors(L, R)`, with `psd` X.
 
@@ -208,8 +208,8 @@ def matrix_completion(
     if psd and known and method in _TWO_FACTORS:
         raise InputError("psd", True, f"False with {method}, whose point is two factors")
     check_flag("standardize", standardize)
-    if standardize and (psd or not (isinstance(init, str) or callable(init))):
-        raise InputError("standardize", True, "False with psd=True, and with a point as `init`")
+    if standardize and (psd or not (isinstance(x0, str) or callable(x0))):
+        raise InputError("standardize", True, "False with psd=True, and with a point as `x0`")
     exact = known and method in (*_TWO_FACTORS, "scaled_gradient")
     problem = completion_problem(rows, columns, values, shape, rank, psd=psd, balance=0.0 if exact else balance)
     sizes = _column_sizes(problem)
@@ -220,15 +220,15 @@ def matrix_completion(
             problem.op, (y / units[np.asarray(problem.op.column_numbers)]).astype(y.dtype), problem.structure
         )
     if known and method == "auto":
-        has_defaults = not psd and step_size is None and isinstance(init, str) and isinstance(stop, str)
+        has_defaults = not psd and step_size is None and isinstance(x0, str) and isinstance(stop, str)
         has_defaults = has_defaults and not first_format(options.get("checkpoint"))
         method = "alternating_least_squares" if has_defaults and _is_ill_conditioned(problem, sizes) else "gradient"
         if method != "gradient":
             problem = eqx.tree_at(lambda p: p.structure.balance, problem, 0.0)
     drawn = check_key(key, "the start")
-    if isinstance(init, str) and init == "auto":
-        init = "random" if known and method == "alternating_least_squares" else "spectral"
-    x0 = begin(problem, trimmed_spectral if isinstance(init, str) and init == "spectral" else init, drawn)
+    if isinstance(x0, str) and x0 == "auto":
+        x0 = "random" if known and method == "alternating_least_squares" else "spectral"
+    x0 = begin(problem, trimmed_spectral if isinstance(x0, str) and x0 == "spectral" else x0, drawn)
     solver = _solver(method, problem, x0, step_size, ridge, incoherence) if isinstance(method, str) else method
     found = run(problem, x0, solver, noise=noise, steps=steps, stop=stop, key=drawn, **options)
     if not standardize:

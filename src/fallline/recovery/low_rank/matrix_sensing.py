@@ -105,7 +105,7 @@ def matrix_sensing(
     *,
     psd: bool = False,
     method: str = "gradient",
-    init: str | Callable[[Recovery, Array], PyTree] | PyTree = "spectral",
+    x0: str | Callable[[Recovery, Array], PyTree] | PyTree = "spectral",
     step_size: float | None = None,
     balance: float | None = None,
     noise: float = 0.1,
@@ -122,7 +122,7 @@ def matrix_sensing(
     - `psd`: whether it is positive semidefinite.
     - `method`: one of `"gradient"`, `"scaled"`, `"projection"`, `"alternating"`, `"lbfgs"`; with `psd` not
       `"projection"` nor `"alternating"`.
-    - `init`: `"spectral"`; `"random"`, small normal entries; a function `(problem, key) -> x0`; or a point.
+    - `x0`: `"spectral"`; `"random"`, small normal entries; a function `(problem, key) -> x0`; or a point.
     - `step_size`: for the first three methods; each has its default. It does not depend on the units of the data.
       Unless it is given, a large mean of the measurement matrices is scaled down, with that of `y`.
     - `balance`: λ; see the module's docstring for the default.
@@ -160,7 +160,7 @@ def matrix_sensing(
     if step_size is None and not first_format(options.get("checkpoint")):
         y = as_floats("y", y, "a real floating array", finite=False)
         op, y = with_small_mean(op, y) if is_traced(y) or np.isfinite(y).all() else (op, y)
-    small = isinstance(init, str) and init == "random"
+    small = isinstance(x0, str) and x0 == "random"
     if balance is None:
         balance = 0.5 if method in _BALANCED and not small else 0.0
     check_nonnegative("balance", balance)
@@ -168,9 +168,9 @@ def matrix_sensing(
     structure.check(op)
     warn_of_few(op, rank, psd)
     solver = METHODS[method]() if step_size is None else METHODS[method](step_size)
-    start = small_random if small else init
+    start = small_random if small else x0
     settings: dict[str, Any] = {"noise": noise, "steps": steps, "stop": stop, "key": key, **options}
-    return recover(op, y, structure, init=start, solver=solver, **settings)
+    return recover(op, y, structure, x0=start, solver=solver, **settings)
 
 
 def warn_of_few(op: Operator, rank: int, psd: bool) -> None:

@@ -146,8 +146,8 @@ def overparam_matrix_sensing(
     >>> from fallline.recovery import TwoFactors, gaussian_measurements, random, recover
     >>> matrix = np.outer(*np.random.default_rng(0).normal(size=(2, 10)))
     >>> op = gaussian_measurements(jax.random.key(0), 400, (10, 10))
-    >>> solver, init = fl.recovery.overparam_matrix_sensing(), random(0.1, ratio=1 / 3)
-    >>> result = recover(op, op.mv(matrix), structure=TwoFactors(3, balance=0), init=init, solver=solver)
+    >>> solver, x0 = fl.recovery.overparam_matrix_sensing(), random(0.1, ratio=1 / 3)
+    >>> result = recover(op, op.mv(matrix), structure=TwoFactors(3, balance=0), x0=x0, solver=solver)
     >>> print(f"largest error {np.abs(result.x.left @ result.x.right.T - matrix).max():.3f}")
     largest error 0.000
     ```

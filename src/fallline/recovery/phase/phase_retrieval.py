@@ -193,7 +193,7 @@ def phase_retrieval(
     y: Array,
     method: str = "truncated-amplitude",
     *,
-    init: str | Callable[..., PyTree] | PyTree | None = None,
+    x0: str | Callable[..., PyTree] | PyTree | None = None,
     real: bool | None = None,
     step_size: float | None = None,
     noise: float = 0.1,
@@ -208,7 +208,7 @@ def phase_retrieval(
     - `op`: an `Operator`, a matrix of shape (m, n), or a Lineax operator.
     - `y`: intensities, of the operator's `out_shape`.
     - `method`: one of `METHODS`.
-    - `init`: an initial point by name (one of `STARTS`, or `"random"`), a function `(problem, key) -> x0`, or a point;
+    - `x0`: an initial point by name (one of `STARTS`, or `"random"`), a function `(problem, key) -> x0`, or a point;
       each method has its default.
     - `real`: whether the signal is real; by default if the operator (or the given point) is real. A real signal stays
       real with a complex operator.
@@ -234,7 +234,7 @@ def phase_retrieval(
     check_choice("method", method, METHODS)
     op, row = as_operator(op), METHODS[method]
     drawn = check_key(key, "the start")
-    begin = row.start if init is None else init
+    begin = row.start if x0 is None else x0
     if real is not None:
         check_flag("real", real)
     else:
@@ -242,7 +242,7 @@ def phase_retrieval(
         of_op = jnp.issubdtype(op.dtype, jnp.complexfloating)
         real = not (any(map(np.iscomplexobj, jax.tree.leaves(begin))) if is_point else of_op)
     if isinstance(begin, str):
-        check_choice("init", begin, [*starts.STARTS, "random"])
+        check_choice("x0", begin, [*starts.STARTS, "random"])
         begin = starts.random(real=real) if begin == "random" else starts.start(begin, real=real)
     if step_size is not None:
         if row.step_size is None:
@@ -254,9 +254,9 @@ def phase_retrieval(
 
     def run(mu: Any) -> Recovered:
         def solve(op: Operator) -> Recovered:
-            return recover(op, y, None, row.loss(real), init=begin, solver=row.solver(mu), **settings)
+            return recover(op, y, None, row.loss(real), x0=begin, solver=row.solver(mu), **settings)
 
-        has_defaults = step_size is None and isinstance(stop, str) and (init is None or isinstance(init, str))
+        has_defaults = step_size is None and isinstance(stop, str) and (x0 is None or isinstance(x0, str))
         return with_even_columns(op, solve, options) if has_defaults else solve(op)
 
     own = row.own_step(real)

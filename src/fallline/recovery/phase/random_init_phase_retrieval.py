@@ -217,7 +217,7 @@ def random_signs(problem: Recovery, signal: Float[Array, " n"], key: Array) -> R
 def random_init_phase_retrieval(step_size: float = 0.1, signal: Any = None) -> RandomInitPhaseRetrieval:
     """Gradient descent for a `Recovery` of a real vector with the loss `Intensity`, from a random initialization.
 
-    `recover(A, y, loss=Intensity(), init="random", solver=random_init_phase_retrieval())` is the paper's method.
+    `recover(A, y, loss=Intensity(), x0="random", solver=random_init_phase_retrieval())` is the paper's method.
 
     **Arguments:**
     - `step_size`: η, which does not depend on the units of the data: a small constant in the theory, 0.1 in the paper's
@@ -235,7 +235,7 @@ def random_init_phase_retrieval(step_size: float = 0.1, signal: Any = None) -> R
     >>> A = np.random.default_rng(0).normal(size=(200, 4))
     >>> y = (A @ [1.0, -2.0, 3.0, 0.5]) ** 2
     >>> solver = fl.recovery.random_init_phase_retrieval()
-    >>> x = fl.recovery.recover(A, y, loss=fl.recovery.Intensity(), init="random", solver=solver).x
+    >>> x = fl.recovery.recover(A, y, loss=fl.recovery.Intensity(), x0="random", solver=solver).x
     >>> print((x * np.sign(x[0])).round(2))
     [ 1.  -2.   3.   0.5]
     ```

@@ -109,7 +109,7 @@ def phase_synchronization(
     pairs: Any,
     group: str | None = None,
     *,
-    init: str = "spectral",
+    x0: str = "spectral",
     shift: float | None = None,
     tolerance: float = 1e-10,
     steps: int = 1000,
@@ -121,7 +121,7 @@ def phase_synchronization(
     - `pairs`: C, Hermitian, of shape (n, n) with Cᵢⱼ ≈ xᵢ x̄ⱼ, or (n, n, d, d) with blocks Cᵢⱼ ≈ Xᵢ Xⱼᵀ; 0 for a pair
       that was not measured. Larger entries weigh more. Also a `scipy.sparse` matrix of shape (n, n).
     - `group`: one of `GROUPS`; by default phases for a complex matrix, signs for a real one, rotations for blocks.
-    - `init`: `"spectral"` or `"random"`.
+    - `x0`: `"spectral"` or `"random"`.
     - `shift`: α, at least 0, in the units of C; by default 0, and −λ_min(C) after half of the steps.
     - `tolerance`: the run ends when a step is at most this times √n (at least 8 machine epsilons).
     - `steps`: the maximum number of steps.
@@ -146,7 +146,7 @@ def phase_synchronization(
     """
     found = as_pairs("pairs", pairs)
     group = _group(found.like, group)
-    check_choice("init", init, ("spectral", "random"))
+    check_choice("x0", x0, ("spectral", "random"))
     if shift is not None:
         check_nonnegative("shift", shift)
     check_ending(tolerance, steps)
@@ -156,7 +156,7 @@ def phase_synchronization(
     matrix, (n, d, _) = found.matrix, found.like.shape
     first = rng.standard_normal((2, n, d, d)).astype(trees.real_dtype(found.like))
     first = first[0] + 1j * first[1] if group == "phases" else first[0]
-    x = jnp.asarray(first) if init == "random" else _spectrals(matrix, first, key)
+    x = jnp.asarray(first) if x0 == "random" else _spectrals(matrix, first, key)
     alpha, most = (0.0, -(-steps // 2)) if shift is None else (shift / found.scale, steps)
     run = iterate(matrix, GROUPS[group], x, alpha, tolerance, most)
     taken = int(run.steps)
