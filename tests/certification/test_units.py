@@ -28,6 +28,18 @@ def test_no_verdict_on_generated_points_is_false(dtype, kind):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("kind", "index"),
+    [("beside a saddle", 26), ("beside a saddle", 356), ("slope along a kink", 244)],
+    ids=["units 2e11 apart", "units 2e11 apart, value near 0", "all other variables far from their origins"],
+)
+def test_a_slope_is_not_hidden_by_the_other_variables(x32, kind, index):
+    rng = np.random.default_rng([2026, list(KINDS).index(kind)])
+    fn, x, data = [generate(rng, kind, np.float32) for _ in range(index + 1)][-1]
+    assert fl.certify(fn, x, args=(data,)).verdict is Verdict.NOT_STATIONARY
+
+
+@pytest.mark.slow
 def test_a_side_minimum_over_unix_time_is_not_called_global(x64):
     def model(p, t):
         return p[0] + p[1] * t + p[2] * jnp.sin(p[3] * (t - t[0]))

@@ -88,7 +88,7 @@ def test_bad_input(word, call):
 
 
 def test_features_such_as_a_year_or_an_income_and_labels_from_1_give_no_false_answer(x32):
-    draw, options = np.random.default_rng(0), {"method": network_lasso(0), "held_out": 0, "steps": 500}
+    draw, options = np.random.default_rng(0), {"method": network_lasso(0), "held_out": 0, "rounds": 500}
     parts = [(X := draw.normal(size=(n, 3)), X @ [1, -2, 3] + 0.1 * draw.normal(size=n)) for n in (20, 30, 40)]
     found = train(linear_loss(), np.zeros(4), [(X + np.array([2000, 0, 0]), y) for X, y in parts], **options)
     np.testing.assert_allclose(found.x[:, :3], [Ridge(0).fit(*part).coef_ for part in parts], atol=0.02)

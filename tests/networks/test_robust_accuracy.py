@@ -52,7 +52,7 @@ def test_more_effort_never_leaves_more_and_what_is_proved_holds():
 def test_a_box_leaves_fewer_changes():
     free, boxed = robust_accuracy(NET, X, Y, 0.2), robust_accuracy(NET, X, Y, 0.2, lower=0, upper=1)
     assert free.attacked < boxed.attacked and free.proved < boxed.proved
-    with pytest.raises(fl.InputError, match="x: got values from .* expected values in the box"):
+    with pytest.raises(fl.InputError, match="x: got values from .* expected values between `lower` and `upper`"):
         robust_accuracy(NET, 255 * X, Y, 0.2, lower=0, upper=1)
 
 

@@ -107,7 +107,7 @@ def test_bounds_and_centers_with_the_structure_of_the_points():
     assert float(clipped["b"]) == 2.0
     assert Ball(1.0, tree)(tree, 1.0)["b"] == 5.0
     for h in (Box({"a": 0.0}, 1.0), Ball(1.0, {"b": jnp.zeros(2)})):
-        with pytest.raises(InputError, match=r"(low|center): got the structure"):
+        with pytest.raises(InputError, match=r"(lower|center): got the structure"):
             h(tree, 1.0)
 
 
@@ -149,11 +149,11 @@ def test_a_step_without_weight_is_no_step():
         (lambda: L1(float("nan")), "weight: got nan"),
         (lambda: GroupL2(-1.0), "weight: got -1.0"),
         (lambda: GroupL2(1.0, "column"), "group: got 'column'"),  # type: ignore[arg-type]
-        (lambda: Box(1.0, 0.0), "low: got 1.0"),
-        (lambda: Box(np.array([0.0, 2.0]), 1.0), "low: got"),
-        (lambda: Box(0.0, {"a": 1.0, "b": -1.0}), "low: got 0.0"),
-        (lambda: Box(float("nan"), 1.0), "low: got"),
-        (lambda: Box(0.0, np.array([1.0, np.nan])), "high: got"),
+        (lambda: Box(1.0, 0.0), "lower: got 1.0"),
+        (lambda: Box(np.array([0.0, 2.0]), 1.0), "lower: got"),
+        (lambda: Box(0.0, {"a": 1.0, "b": -1.0}), "lower: got 0.0"),
+        (lambda: Box(float("nan"), 1.0), "lower: got"),
+        (lambda: Box(0.0, np.array([1.0, np.nan])), "upper: got"),
         (lambda: Ball(0.0), "radius: got 0.0"),
         (lambda: Ball(1.0, np.array([np.nan])), "center: got"),
     ],

@@ -47,6 +47,9 @@ def saddle(at: Examination, v: np.ndarray, curvature: float, deflate: np.ndarray
         depth = decrease if which > 0 and np.isfinite(falls[best - 1]) else 0.0
         why = Negligible.VALUE if near.gain <= _SHALLOW * depth else negligible(at, near)
         is_off, is_measured = why is None or (is_off and why is not Negligible.ROUNDING), why is None
+        if not is_off and (lower := descent(at, [], near)):  # along a flat direction, which Newton's step leaves out
+            at.way_out(lower)
+            return unfinished(at, lower.decrease)
     at.way_out(Lower(v, step, decrease))
     if is_off:
         reason = "negative curvature, but the value falls because of the gradient: go on minimizing"

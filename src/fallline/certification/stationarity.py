@@ -27,6 +27,7 @@ __all__ = ["Negligible", "descent", "falling", "has_arrived", "is_steep", "negli
 _PARTS = np.array([0.03, 0.2, 0.5, 1.0])  # of a way, on which a value falls steadily or not
 _STEADY = (1.3, 2.3)  # by which factor a decrease of first order grows when the step doubles
 _FLATTEST = 3
+_VANISHING = 0.25  # on any power |x|ᵖ, Newton's step promises at least half of the value
 _CURVED = 0.01  # the largest ratio of the second Newton step to the first at a point that has arrived
 
 
@@ -63,9 +64,10 @@ def negligible(at: Examination, near: Newton) -> Negligible | None:
     if near.gain <= at.settings.tolerance * abs(at.value) + 2 * at.errors.gradient**2 / near.least:
         return Negligible.VALUE
     # Where the function bends within the step, the step is not short for it, whatever the units say.
-    # Beside a flat minimum, as that of x⁴, it does so at any distance.
+    # Beside a flat minimum with the value 0, as that of x⁴, it does so at any distance.
     is_convex = at.spectrum is None or at.spectrum.rayleigh >= -at.facts["curvature_tolerance"]
-    is_straight = near.contraction <= _CURVED or (is_convex and not near.proves)
+    is_flat_zero = is_convex and not near.proves and near.gain >= _VANISHING * abs(at.value)
+    is_straight = near.contraction <= _CURVED or is_flat_zero
     if is_straight and _is_short(at, near, np.maximum(np.abs(near.step), near.widths)):
         return Negligible.STEP
     if near.gain <= at.rounding_rise(30) and at.value - near.value <= at.rounding_rise(3):
