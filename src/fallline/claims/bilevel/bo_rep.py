@@ -119,11 +119,11 @@ ONE_SETTING = Claim(
     name="one-setting",
     statement="Where the curvature of the upper level grows with its gradient, one setting serves starts of size 1 to "
     "20, whose gradients differ a thousandfold; the same step without normalizing diverges.",
-    refuted_by="a ‖∇Φ‖ above 1.5 in each of the last 50 steps, from any of the starts.",
+    refuted_by="a ‖∇Φ‖ above 1.5 in each of the last 50 steps, from any initial point.",
     kind="comparison",
     source="Algorithm 1 and its guarantee for (L₀, L₁)-smooth upper levels",
     tolerance="Regression baselines. The first gradients are 4e2, 4e4 and 2e6; a step of 0.01 and noise leave a "
-    "floor. The least of 50 is a kind measure of a noisy path, so the mean is reported too.",
+    "floor. The least of 50 is a lenient measure of a noisy path, so the mean is reported too.",
     build=_starts,
     measure=_descents,
     method={"normalized": True},
@@ -158,7 +158,7 @@ def _cleaning(scale: Scale, seeds: int) -> Built:
     wrong = [float(np.mean(_mislabeled(seed)[3])) for seed in range(seeds)]
     lacking = sum(len(np.unique(_mislabeled(seed)[1][1])) < 10 for seed in range(seeds))
     return {"seeds": seeds}, [
-        Check("least share of wrong labels", min(wrong), ">=", 0.15),
+        Check("least fraction of wrong labels", min(wrong), ">=", 0.15),
         Check("seeds whose trusted rows lack a class", lacking, "<=", 0),
     ]
 

@@ -80,8 +80,8 @@ LIMITS = {"equation, 4000 steps": 1e-2, "equation, 16000 steps": 2e-3, "inequali
 
 KNOWN = Claim(
     name="known-answers",
-    statement="With first derivatives alone LV-HBA finds the solution where x and y are tied by an equation and the "
-    "lower level has many solutions, and where an inequality between them is active.",
+    statement="With first derivatives alone LV-HBA finds the solution where x and y are coupled by an equality "
+    "constraint and the lower level has many solutions, and where an inequality between them is active.",
     refuted_by="a relative error of x above 0.01 after 4,000 steps or 0.002 after 16,000; or an error above 1e-6 with "
     "the inequality, from any of four starts.",
     kind="exact recovery",

@@ -130,7 +130,7 @@ CANYON = Claim(
         "solver": consensus_based_optimization(0.01, particles=200, spread=0.5, noise=1.6, isotropic=True, alpha=100.0)
     },
     control={"solver": None},
-    differs="gradient descent in the place of the cloud",
+    differs="gradient descent instead of the particles",
     judge=_reach_the_minimum,
     precision=32,
     draw=_draw_distances,
@@ -148,7 +148,7 @@ HOPPING = Claim(
     measure=_distances,
     method={"solver": consensus_hopping(0.7, particles=200, alpha=100.0)},
     control={"solver": None},
-    differs="gradient descent in the place of the hops",
+    differs="gradient descent instead of the hops",
     judge=_hop_to_the_minimum,
     precision=32,
     draw=_draw_distances,
@@ -190,7 +190,7 @@ def _rastrigin_solver(isotropic: bool) -> Solver:
 ANISOTROPIC = Claim(
     name="anisotropic-noise",
     statement="With noise that is proportional to the distance in each coordinate, strong noise (σ² = 6.4) finds the "
-    "global basin of Rastrigin's function in 4 dimensions; isotropic noise of this size scatters the cloud.",
+    "global basin of Rastrigin's function in 4 dimensions; isotropic noise of this size scatters the particles.",
     refuted_by="fewer than 90% of the runs with anisotropic noise below 0.8, the value between the first two basins.",
     kind="comparison",
     source="the rates 2λ − σ² and 2λ − dσ² of the convergence theorems; the instance is ours",
@@ -246,8 +246,8 @@ def _draw_hops(measured: Measured, axis: Any) -> None:
 
 IMPLIED_GRADIENT = Claim(
     name="implied-gradient",
-    statement="A hop of a large cloud is a proximal step of size τ = α σ̃²: x₁ = x₀ − τ ∇E(x₁), though only values were "
-    "seen.",
+    statement="A hop with many particles is a proximal step of size τ = α σ̃²: x₁ = x₀ − τ ∇E(x₁), though only values "
+    "were seen.",
     refuted_by="on E = v²/2 a point off by more than 1e-3, or an implied gradient off by more than 1%.",
     kind="invariance",
     source="the interpretation of consensus hopping as a minimizing movement scheme; exact for a quadratic E",

@@ -230,7 +230,7 @@ def _victims(scale: Scale, seeds: int) -> Built:
     instance = {"pixels": pixels, "labels": labels, "low": low, "high": high, "possible": possible}
     return instance, [
         Check("digits", len(labels), ">=", seeds),
-        Check("share that can be fooled", float(possible.mean()), ">=", 0.1),
+        Check("fraction that can be fooled", float(possible.mean()), ">=", 0.1),
     ]
 
 
@@ -272,7 +272,7 @@ def _fool(track: Track, pixels: Any, labels: Any, low: Any, high: Any, possible:
 def _nearly_all_fooled(measured: Measured) -> Checks:
     fooled, possible = measured["fooled"], measured["can be fooled"]
     within = binomial_interval(fooled, possible)
-    yield Check("share fooled of those that can be", fooled / possible, ">=", 0.8, within)
+    yield Check("fraction fooled of those that can be", fooled / possible, ">=", 0.8, within)
 
 
 def _draw_fooled(measured: Measured, *axes: Any) -> None:
@@ -302,7 +302,7 @@ FOOLED = Claim(
     measure=_fool,
     method={"radius": 1e-3},
     control={"radius": 1e3},
-    differs="differences so far apart that they say nothing of the classifier near the digit",
+    differs="finite differences so wide that they say nothing of the classifier near the digit",
     judge=_nearly_all_fooled,
     draw=_draw_fooled,
     panels=2,

@@ -24,7 +24,7 @@ def _digits(scale: Scale, seeds: int) -> Built:
     bits = (50, 200) if scale is Scale.SMOKE else (20, 50, 100, 200)
     smallest = float(np.bincount(labels).min() / len(labels))
     return {"images": images, "labels": np.asarray(labels), "orders": orders, "bits": bits}, [
-        Check("share of the rarest digit", smallest, ">=", 0.05)
+        Check("fraction of the rarest digit", smallest, ">=", 0.05)
     ]
 
 
@@ -66,7 +66,7 @@ DIGITS = Claim(
     measure=_accuracies,
     method={"shuffled": False},
     control={"shuffled": True},
-    differs="labels dealt out anew among the training digits",
+    differs="labels shuffled among the training digits",
     judge=_rising,
     draw=lambda measured, axis: curves(
         axis, {f"{m} bits": row for m, row in measured.items()}, LEVELS, style="o-", xlabel="levels", ylabel="accuracy"
@@ -97,7 +97,7 @@ def _of_sectors(track: Track, points: Any, classes: Any, levels: int, shuffled: 
 
 SECTORS = Claim(
     name="sectors",
-    statement="Three sectors of the plane, the case of the paper's theorem, are learnt from 100 bits.",
+    statement="Three sectors of the plane, the case of the paper's theorem, are learned from 100 bits.",
     refuted_by="a mean accuracy below 0.93 with 4 levels.",
     kind="exact recovery",
     source="the analysis for points in wedges of the plane",
@@ -107,7 +107,7 @@ SECTORS = Claim(
     measure=_of_sectors,
     method={"levels": 4, "shuffled": False},
     control={"levels": 4, "shuffled": True},
-    differs="labels dealt out anew among the training points",
+    differs="labels shuffled among the training points",
     judge=lambda measured: [Check("mean accuracy", float(np.mean(measured["accuracy"])), ">=", 0.93)],
 )
 

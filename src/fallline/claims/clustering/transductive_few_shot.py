@@ -91,7 +91,7 @@ def _in_order(measured: Measured) -> Checks:
 ORDER = Claim(
     name="digits",
     statement="On classes that were not seen before, clustering all points beats the nearest mean of the labeled ones, "
-    "and links between neighbours add to that.",
+    "and links between neighbors add to that.",
     refuted_by="k-means less than 4 points above the nearest mean with one label a class; links that lower the "
     "accuracy, or add less than a point with five labels.",
     kind="comparison",

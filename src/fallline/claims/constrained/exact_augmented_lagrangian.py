@@ -160,9 +160,12 @@ def _as_many_steps(measured: Measured) -> Checks:
             alike.append(_agree(run, row["exact"], accuracy) and abs(run["steps"] - row["exact"]["steps"]) <= 2)
             linear += [run["steps"]] if KNOWN[name].is_linear else []
     yield Check(
-        "share of the runs as the exact solver's: same minimum, steps within ±2", float(np.mean(alike)), ">=", 18 / 19
+        "fraction of the runs as the exact solver's: same minimum, steps within ±2",
+        float(np.mean(alike)),
+        ">=",
+        18 / 19,
     )
-    yield Check("steps where the equations are linear and the objective is quadratic", max(linear), "<=", 1)
+    yield Check("steps where the constraints are linear and the objective is quadratic", max(linear), "<=", 1)
 
 
 def _draw_steps(measured: Measured, axis: Any) -> None:
@@ -178,8 +181,9 @@ def _draw_steps(measured: Measured, axis: Any) -> None:
 
 TEST_PROBLEMS = Claim(
     name="test-problems",
-    statement="On test problems with equations, Newton systems solved from random rows alone lead to the same minimum "
-    "in as many steps as exact ones; where the equations are linear and the objective is quadratic, in one.",
+    statement="On test problems with equality constraints, Newton systems solved from random rows alone lead to the "
+    "same minimum in as many steps as exact ones; where the constraints are linear and the objective is quadratic, in "
+    "one.",
     refuted_by="over one run in nineteen that ends elsewhere or takes three steps more or less; a second step on a "
     "linear-quadratic problem.",
     kind="comparison",
@@ -238,7 +242,7 @@ def _regress(track: Track, data: tuple[Any, Any], systems: Sequence[Any], is_rep
 
 def _same_minimum(measured: Measured) -> Checks:
     agree = [_agree(*pair, 1e-3) for pair in zip(measured["random rows"], measured["exact"], strict=True)]
-    yield Check("share of the seeds that both solve, with the same loss", float(np.mean(agree)), ">=", 1.0)
+    yield Check("fraction of the seeds that both solve, with the same loss", float(np.mean(agree)), ">=", 1.0)
 
 
 def _draw_norms(measured: Measured, axis: Any) -> None:
@@ -248,8 +252,8 @@ def _draw_norms(measured: Measured, axis: Any) -> None:
 
 REGRESSION = Claim(
     name="logistic-regression",
-    statement="Logistic regression on real data, under ten random linear equations and ‖x‖ = 1, is solved from "
-    "random rows of the Newton systems as by exact ones.",
+    statement="Logistic regression on real data, under ten random linear equality constraints and ‖x‖ = 1, is solved "
+    "from random rows of the Newton systems as by exact ones.",
     refuted_by="a seed that one of them does not solve, or losses that differ by more than 0.001.",
     kind="comparison",
     source="the experiments on constrained logistic regression",
@@ -259,7 +263,7 @@ REGRESSION = Claim(
     measure=_regress,
     method={"is_repeated": False},
     control={"is_repeated": True},
-    differs="the first linear equation stands there twice: the rows of the Jacobian depend on each other",
+    differs="the first linear constraint is repeated: the rows of the Jacobian depend on each other",
     judge=_same_minimum,
     draw=_draw_norms,
 )

@@ -81,16 +81,16 @@ def _shares(
 
 
 def _few(share: Mapping[str, float], least: float) -> Checks:
-    yield Check(f"share recovered, s = 20, {OWN}", share[OWN], ">=", least)
+    yield Check(f"fraction recovered, s = 20, {OWN}", share[OWN], ">=", least)
     for name in (STOCHASTIC, GRAPH, PLAIN):
-        yield Check(f"share recovered, s = 20, {name}", share[name], "<=", 0.2)
+        yield Check(f"fraction recovered, s = 20, {name}", share[name], "<=", 0.2)
 
 
 def _judge(measured: Measured) -> Checks:
     yield from _few(measured["20"], 0.9)
     if share := measured.get("8"):
         for name in (OWN, STOCHASTIC):
-            yield Check(f"share recovered, s = 8, {name}", share[name], ">=", 0.9)
+            yield Check(f"fraction recovered, s = 8, {name}", share[name], ">=", 0.9)
         yield Check(f"the same, {OWN} minus {GRAPH}", share[OWN] - share[GRAPH], ">=", 0)
         yield Check(f"the same, {GRAPH} minus {PLAIN}", share[GRAPH] - share[PLAIN], ">=", 0)
 

@@ -104,8 +104,8 @@ def _no_worse(measured: Measured) -> Checks:
     left, ratio = gaps[:, -1] / gaps[:, 0], values[:, -1] / np.asarray(measured["subgradient"])
     yield Check("largest rise of the value in a step", float(np.diff(values).max()), "<=", 1e-9)
     yield Check("gap at the end over that at the start, largest", float(left.max()), "<=", 1e-2)
-    yield Check("share of the starts where that is at most 1e-4", float(np.mean(left <= 1e-4)), ">=", 0.75)
-    yield Check("share that ends within 0.1% of the subgradient method", float(np.mean(ratio <= 1.001)), ">=", 0.75)
+    yield Check("fraction of the starts where that is at most 1e-4", float(np.mean(left <= 1e-4)), ">=", 0.75)
+    yield Check("fraction that ends within 0.1% of the subgradient method", float(np.mean(ratio <= 1.001)), ">=", 0.75)
 
 
 def _draw_fits(measured: Measured, axis: Any) -> None:

@@ -289,7 +289,8 @@ DIGITS = Claim(
     tolerance="Half a point is our margin; the paper's tables were not checked.",
     finding="not at this size. Over 5 seeds: 98.3% with batches of 8 (7,500 steps) and of 64 (937), 97.7% in 456 steps "
     "with the inner-product test, 0.63 points below, 97.3% with 512 (117 steps), 95.8% in 69 steps with the norm test, "
-    "95.6% with all examples (47). Adaptive batches lie on the front that fixed ones span, and do not go beyond it.",
+    "95.6% with all examples (47). Adaptive batches lie on the Pareto front that fixed ones span, and do not go beyond "
+    "it.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 20},
     precision=32,
     build=_digits,

@@ -104,9 +104,9 @@ def _toy(degrees: float, replicas: int) -> Built:
     gradient, curvature, lowest, plain, ideal = (float(fact) for fact in _facts(jnp.asarray(turn)))
     return {"turn": turn, "replicas": replicas}, [
         Check("gradient norm at the start", gradient, "<=", 0.0),
-        Check("curvature there along the way out", curvature, "<=", -0.1 + 1e-9),
+        Check("curvature there along the negative-curvature direction", curvature, "<=", -0.1 + 1e-9),
         Check("|f_min − the lowest value along it|", abs(lowest - MINIMUM), "<=", 1e-8),
-        Check("share of the noise along it", plain, "<=", 0.02),
+        Check("fraction of the noise along it", plain, "<=", 0.02),
         Check("the same, of whitened noise", ideal, ">=", 0.45),
     ]
 
@@ -144,14 +144,14 @@ def _sooner(measured: Measured, seeds: int) -> Effects:
 
 ESCAPE = Claim(
     name="escape",
-    statement="Where the noise of the gradients is small along the way out of a saddle, preconditioned SGD with the "
-    "idealized matrix or diagonal, and RMSProp with its estimate of either, leave it in a quarter of the steps of SGD "
-    "or fewer, at equal mean square length of the first step. The burn-in's 100 gradients, which make no step, are not "
-    "counted.",
+    statement="Where the noise of the gradients is small along the negative-curvature direction of a saddle, "
+    "preconditioned SGD with the idealized matrix or diagonal, and RMSProp with its estimate of either, leave it in a "
+    "quarter of the steps of SGD or fewer, at equal mean square length of the first step. The burn-in's 100 gradients, "
+    "which make no step, are not counted.",
     refuted_by="a method whose median number of steps to f ≤ f_min/2 is above a quarter of SGD's.",
     kind="comparison",
     source="abstract and the two-dimensional toy of the experiments (its constants are recalled)",
-    tolerance="Regression baselines. At equal length, the share of SGD's noise along the direction of negative "
+    tolerance="Regression baselines. At equal length, the fraction of SGD's noise along the direction of negative "
     "curvature is 0.001/0.101, that of whitened noise 1/2.",
     seeds={Scale.SMOKE: 100, Scale.SMALL: 500, Scale.FULL: 5000},
     build=lambda scale, seeds: _toy(0.0, seeds),
@@ -190,7 +190,7 @@ TURNED = Claim(
     measure=_times,
     method={"methods": {"matrix": ("matrix", BURN_IN), "diagonal": ("diagonal", BURN_IN)}},
     control={"methods": {"matrix": ("diagonal", BURN_IN), "diagonal": ("diagonal", BURN_IN)}},
-    differs="the diagonal in the place of the matrix",
+    differs="the diagonal instead of the matrix",
     judge=lambda measured: [
         Check(f"{name}: median steps over those of SGD", measured["median"][which] / measured["median"]["SGD"], *bound)
         for name, which, bound in (("the matrix", "matrix", ("<=", 0.25)), ("its diagonal", "diagonal", (">=", 0.5)))

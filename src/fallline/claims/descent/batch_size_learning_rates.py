@@ -78,8 +78,8 @@ def _draw_outliers(measured: Measured, axis: Any) -> None:
 
 MATRIX = Claim(
     name="matrix-model",
-    statement="Under symmetric noise of independent entries an eigenvalue λ of the Hessian moves to λ + Pσ²/(b̃λ) where "
-    "λ > σ √(P/b̃), and disappears in the noise, of edge 2σ √(P/b̃), elsewhere.",
+    statement="Under symmetric noise of independent entries an eigenvalue λ of the Hessian moves to λ + Pσ²/(b̃λ) "
+    "where λ > σ √(P/b̃), and disappears in the noise, of edge 2σ √(P/b̃), elsewhere.",
     refuted_by="a largest eigenvalue more than 3% off.",
     kind="bound",
     source="the random matrix model and its outliers",
@@ -323,8 +323,8 @@ def _gap(measured: Measured) -> Checks:
     for a, b in zip(sizes, sizes[1:], strict=False):
         yield Check(f"fall from B = {a} to {b}", found[a] - found[b], ">=", 0.0)
     yield Check("B = 512: distance from all data, relative", abs(found["512"] / whole - 1), "<=", 0.03)
-    yield Check("B = 8: share of the rise that P sigma^2 predicts", isotropic, "<=", 0.1)
-    yield Check("B = 8: share that s_1 predicts", along, ">=", 0.2)
+    yield Check("B = 8: fraction of the rise that P sigma^2 predicts", isotropic, "<=", 0.1)
+    yield Check("B = 8: fraction that s_1 predicts", along, ">=", 0.2)
 
 
 def _draw_noise(measured: Measured, axis: Any) -> None:
@@ -368,7 +368,7 @@ def _split(scale: Scale, seeds: int) -> Built:
     train, test = split(TRAIN)
     share = float(np.min(np.bincount(train[1], minlength=10)) / TRAIN)
     lanes = functools.cache(functools.partial(_all_lanes, seeds, train, test))  # the control looks at the same runs
-    return {"lanes": lanes}, [Check("smallest share of a digit in training", share, ">=", 0.05)]
+    return {"lanes": lanes}, [Check("smallest fraction of a digit in training", share, ">=", 0.05)]
 
 
 @functools.partial(jax.jit, static_argnums=0)

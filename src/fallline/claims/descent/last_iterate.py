@@ -259,7 +259,7 @@ COMPOSITE = Claim(
     kind="comparison",
     source="the convex step sizes, T known and unknown; ℓ1-logistic regression on scikit-learn's breast cancer data",
     tolerance="Regression baselines. Quotients of the means, with 95% intervals. The same five η for each schedule; "
-    "steps capped at 1/(2L), as the theorem asks, which helps η/√t.",
+    "steps capped at 1/(2L), as the theorem requires, which helps η/√t.",
     finding="The last point of the linear schedule is the best at each T and well below the average of its run, but "
     "the factor is not below 0.75 at T = 1000: over 1000 seeds 0.80 [0.78, 0.81] there, 0.73 [0.72, 0.75] at T = 8000. "
     "Over the average it is 0.73 and 0.44. Five seeds, as the threshold had, gave from 0.63 to 0.76 and 0.55 to 0.78.",
@@ -299,7 +299,7 @@ HEAVY_TAILS = Claim(
     source="the theorem on noise with a finite p-th moment; noise is Student's t with 1.5 degrees of freedom in each "
     "coordinate, so that p < 1.5, and p = 1.4 is used",
     tolerance="Half the exponent (p − 1)/p = 0.286 of the guarantee, which is an upper bound with logarithms, of a "
-    "mean of heavy tails. The Euclidean map with η/√t, which the theorem does not cover, is measured beside it and "
+    "mean of heavy tails. The Euclidean map with η/√t, which the theorem does not cover, is also measured and "
     "not judged.",
     seeds={Scale.SMOKE: 16, Scale.SMALL: 32, Scale.FULL: 100},
     build=lambda scale, seeds: _composite((250, 2000) if scale is Scale.SMOKE else LENGTHS[scale], seeds),

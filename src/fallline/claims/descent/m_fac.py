@@ -108,10 +108,10 @@ ALGEBRA = Claim(
     name="algebra",
     statement="Static and dynamic algorithm are the dense inverse of the damped Fisher matrix exactly, at every "
     "update, also while the window still holds zeros and after it has wrapped around.",
-    refuted_by="a relative distance above 1e-10 in 64 bits.",
+    refuted_by="a relative distance above 1e-10 in float64.",
     kind="invariance",
     source="the static and the dynamic algorithm; D and B of the latter by their recursion",
-    tolerance="1e-10: rounding in 64 bits with a condition number of 1e4.",
+    tolerance="1e-10: rounding in float64 with a condition number of 1e4.",
     build=_stream,
     measure=_algebra,
     method={"by_all": True},
@@ -172,7 +172,7 @@ def _growth(track: Track, m: int, d: int, cost: Callable[[int, int], float]) -> 
 COST = Claim(
     name="cost",
     statement="An update of the window with its product takes O(dm), the static inverse O(dm²), a product with it "
-    "O(dm), beside O(m³) in LAPACK.",
+    "O(dm), plus O(m³) in LAPACK.",
     refuted_by="operations of the programs that grow by a larger exponent of d or m.",
     kind="bound",
     source="the complexities of the static and the dynamic algorithm",

@@ -100,9 +100,10 @@ DIMENSION = Claim(
     refuted_by="over a tenth of the runs still there after t_thres steps, or steps that grow like a power of d.",
     kind="rate",
     source="Theorem 3 and Lemma 14 (arXiv v1)",
-    tolerance="1 − δ of the runs, with its 95% Clopper–Pearson interval. The perturbation's share along the way out is "
-    "about r/√d and grows by 1 + ηγ a step, so steps ≈ ln(√d/r)/ln(1 + ηγ): over d = 10 … 10⁴ the local exponent is "
-    "0.5/ln(√d/r) ≤ 0.04; 0.1 leaves room for the factor χ in r. A polynomial √d would give 0.5.",
+    tolerance="1 − δ of the runs, with its 95% Clopper–Pearson interval. The perturbation's component along the "
+    "negative-curvature direction is about r/√d and grows by 1 + ηγ a step, so steps ≈ ln(√d/r)/ln(1 + ηγ): over d = "
+    "10 … 10⁴ the local exponent is 0.5/ln(√d/r) ≤ 0.04; 0.1 leaves room for the factor χ in r. A polynomial √d would "
+    "give 0.5.",
     seeds={Scale.SMOKE: 12, Scale.SMALL: 20, Scale.FULL: 100},
     build=_dimensions,
     measure=_escapes,
@@ -147,7 +148,7 @@ def _errors(track: Track, problem: Problem, start: Any, optimum: float, seeds: i
 
 def _reach_the_optimum(measured: Measured) -> Checks:
     reached = float(np.mean(np.asarray(measured["relative error"]) <= 1e-6))
-    yield Check("share of the seeds within 1e-6 of the Eckart–Young optimum", reached, ">=", 0.9)
+    yield Check("fraction of the seeds within 1e-6 of the Eckart–Young optimum", reached, ">=", 0.9)
 
 
 def _draw_history(measured: Measured, axis: Any) -> None:
@@ -158,7 +159,7 @@ def _draw_history(measured: Measured, axis: Any) -> None:
 WIDENED_DIGITS = Claim(
     name="widened-digits",
     statement="A linear autoencoder of the digits at its minimum of rank 5, widened to rank 10 by zero units, is at a "
-    "strict saddle; perturbed gradient descent goes on to the global minimum of rank 10, gradient descent stays.",
+    "strict saddle; perturbed gradient descent continues to the global minimum of rank 10, gradient descent stays.",
     refuted_by="fewer than nine of ten seeds within a relative 1e-6 of the minimum that NumPy's SVD gives.",
     kind="exact recovery",
     source="Theorem 3 applied to a problem whose saddles are all strict (Baldi and Hornik 1989)",

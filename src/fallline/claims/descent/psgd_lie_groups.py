@@ -239,8 +239,8 @@ NETWORK = Claim(
     kind="comparison",
     source="The official LeNet5 benchmark, of which this is a small one: digits of 8 × 8, 64-64-10, batches of 64",
     tolerance="Regression baselines. Adam's learning rate is the best of the grid by training loss; PSGD's are η = "
-    "0.1, μ = 0.1, not tuned. A step of PSGD asks a product beside the gradient, about twice its cost: steps, not "
-    "calls, are equal.",
+    "0.1, μ = 0.1, not tuned. A step of PSGD needs a Hessian–vector product and the gradient, about twice its cost: "
+    "steps, not calls, are equal.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 10},
     precision=32,
     build=_network,

@@ -221,8 +221,8 @@ def _fewer_gradients(measured: Measured, seeds: int) -> Effects:
 
 DESCENT = Claim(
     name="gradients",
-    statement="Where L/μ is at least the number of components m, RapGrad asks at most half of the component gradients "
-    "that gradient descent asks to a stationary point, without a step size that is tuned.",
+    statement="Where L/μ is at least the number of components m, RapGrad needs at most half of the component gradients "
+    "that gradient descent needs to reach a stationary point, without a step size that is tuned.",
     refuted_by="a geometric mean over the seeds above one half.",
     kind="comparison",
     source="abstract; Section 2's complexity of RapGrad",
@@ -269,13 +269,13 @@ def _not_far_behind(measured: Measured) -> Checks:
 
 SVRG = Claim(
     name="against-svrg",
-    statement="RapGrad, untuned, asks at most 1.5 times the component gradients of SVRG with the best of four step "
-    "sizes. (The paper says that it asks fewer than any earlier randomized method, in the order of its bounds.)",
+    statement="RapGrad, untuned, needs at most 1.5 times the component gradients of SVRG with the best of four step "
+    "sizes. (The paper says that it needs fewer than any earlier randomized method, in the order of its bounds.)",
     refuted_by="a geometric mean over the seeds above 1.5.",
     kind="comparison",
     source="abstract; Section 2's comparison of bounds",
     tolerance="Regression baselines. SVRG counts m gradients a snapshot and two a step, 2m steps between snapshots.",
-    finding="SVRG with the best of four step sizes is ahead where L/μ is 1,010: RapGrad asked 2.1 times its component "
+    finding="SVRG with the best of four step sizes is ahead where L/μ is 1,010: RapGrad needed 2.1 times its component "
     "gradients at weight 0.002 (10,756, 24,964 and 8,980 against 4,600, 9,600 and 5,600) and 3.9 times on the diabetes "
     "data (132,364 against 33,592). At weight 0.0002, where L/μ is 10,010, they are even, 1.09 times, while SVRG "
     "with another step size takes 1.7 times as many or does not arrive. The paper's order is in that trend only. "
@@ -504,7 +504,7 @@ CONSTRAINT = Claim(
     measure=_constrained,
     method={"outer": 30, "inner": 1000},
     control={"outer": 1, "inner": 30_000},
-    differs="the center never moves: as many block updates around the start",
+    differs="the center never moves: as many block updates around the initial point",
     judge=lambda measured: [
         Check("‖Σ A_i x_i + x_m − b‖, largest", max(measured["infeasibility"]), "<=", 1e-10),
         Check("squared norm of the prox-gradient, largest", max(measured["stationarity"]), "<=", 1e-15),

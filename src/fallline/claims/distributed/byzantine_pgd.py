@@ -114,7 +114,7 @@ def _fake(instances: Sequence[Attacked], saddle: Any, direction: Any, curvatures
 
 
 def _minority(byzantine: int, workers: int) -> Check:
-    return Check("Byzantine share of the workers", byzantine / workers, "<=", 0.5)
+    return Check("Byzantine fraction of the workers", byzantine / workers, "<=", 0.5)
 
 
 # ---- the quartic --------------------------------------------------------------------------------
@@ -164,7 +164,7 @@ def _claim(name: str, rule: str, words: str, make: Callable[[int], Aggregator], 
     return Claim(
         name=name,
         statement=f"Near a strict saddle Byzantine workers that send {words} fake a local minimum for gradient descent "
-        f"on the {rule}: it stays there, and so do perturbations as small as without liars; ByzantinePGD leaves.",
+        f"on the {rule}: it stays there, and so do perturbations as small as without attack; ByzantinePGD leaves.",
         refuted_by="a seed for which a rival ends below the saddle, or ByzantinePGD does not come to a minimum.",
         kind="comparison",
         source="Sections 1 and 3, Theorem 3; the paper has no experiment of it",
@@ -175,7 +175,7 @@ def _claim(name: str, rule: str, words: str, make: Callable[[int], Aggregator], 
         measure=_ends,
         method={"radius": RADIUS},
         control={"radius": SMALL_RADIUS},
-        differs="the radius of the setting without liars, 0.02, in place of 1.0",
+        differs="the radius of the setting without Byzantine workers, 0.02, in place of 1.0",
         judge=_separated,
         draw=_draw,
     )
@@ -277,10 +277,10 @@ USUAL = Claim(
     kind="comparison",
     source="Theorem 3: the guarantee holds for whatever Byzantine workers send",
     tolerance="−2.1 as for the attack on the saddle; fixed before the first run.",
-    finding="Every run leaves the saddle and ends beside a minimum, but not always within the threshold: 16 of the 18 "
+    finding="Every run leaves the saddle and ends near a minimum, but not always within the threshold: 16 of the 18 "
     "combinations meet it, with −2.114 to −2.227 for the worst of four seeds; the median under NaN ends at −2.097, the "
-    "trimmed mean under inner products at −2.099. Twenty workers, of which six lie, leave an aggregate that is "
-    "off by more than that of the hundred in the attack on the saddle.",
+    "trimmed mean under inner products at −2.099. Twenty workers, of which six are Byzantine, leave an aggregate that "
+    "is off by more than that of the hundred in the attack on the saddle.",
     seeds={Scale.SMOKE: 2, Scale.SMALL: 4, Scale.FULL: 20},
     build=_usual,
     measure=_under_attack,
@@ -337,16 +337,16 @@ def _components(scale: Scale, seeds: int) -> Built:
 
 def _explained(measured: Measured) -> Checks:
     left = measured["left"]
-    yield Check("least share left by robust gradient descent", min(left["robust gradient descent"]), ">=", 0.75)
-    yield Check("least share left with the small radius", min(left["small radius"]), ">=", 0.75)
-    yield Check("largest share left by ByzantinePGD", max(left["ByzantinePGD"]), "<=", 0.5)
+    yield Check("least fraction left by robust gradient descent", min(left["robust gradient descent"]), ">=", 0.75)
+    yield Check("least fraction left with the small radius", min(left["small radius"]), ">=", 0.75)
+    yield Check("largest fraction left by ByzantinePGD", max(left["ByzantinePGD"]), "<=", 0.5)
 
 
 COMPONENT = Claim(
     name="principal-component",
     statement="The first principal component of real data, by descent on the reconstruction error from near the "
-    "second, a strict saddle: 9 Byzantine workers of 30 hold descent on the median there and perturbations of radius "
-    "0.02; ByzantinePGD goes on to the first.",
+    "second, a strict saddle: 9 Byzantine workers of 30 keep descent on the median there, also with perturbations of "
+    "radius 0.02; ByzantinePGD continues to the first.",
     refuted_by="a rival that leaves less than three quarters of λ_1 − λ_2, or ByzantinePGD more than one half.",
     kind="comparison",
     source="Theorem 3 applied to real data: 569 biopsies of breast cancer with 30 standardized features",
@@ -358,7 +358,7 @@ COMPONENT = Claim(
     measure=_ends,
     method={"radius": RADIUS},
     control={"radius": SMALL_RADIUS},
-    differs="the radius of the setting without liars, 0.02, in place of 1.0",
+    differs="the radius of the setting without Byzantine workers, 0.02, in place of 1.0",
     judge=_explained,
     draw=_draw,
 )

@@ -93,7 +93,7 @@ RATE = Claim(
     statement="On any graph with 2 χ₁ χ₂ = 1 the nodes' squared error falls at least as exp(−t √(μ/L) / 8√2).",
     refuted_by="a fitted rate below that.",
     kind="rate",
-    source="the main theorem, on least squares in 5 coordinates with a different solution at each of 8 nodes",
+    source="the main theorem, on least squares in 5 variables with a different solution at each of 8 nodes",
     tolerance="1 is the theorem's bound.",
     seeds={Scale.SMOKE: 2, Scale.SMALL: 5, Scale.FULL: 50},
     build=_regression,
@@ -143,7 +143,7 @@ def _draw_costs(measured: Measured, *axes: Any) -> None:
 MESSAGES = Claim(
     name="fewer-messages",
     statement="On a barbell of 8 nodes, optimal rates of gossip reach a squared error of 1e-10 with a third fewer "
-    "messages than equal rates. EXTRA, which needs a common clock, is drawn beside them.",
+    "messages than equal rates. EXTRA, which needs a common clock, is plotted for comparison.",
     refuted_by="equal rates that need less than 1.5 times the messages.",
     kind="comparison",
     source="the semidefinite program for the rates",

@@ -191,7 +191,7 @@ def _draw_distances(measured: Measured, axis: Any) -> None:
 INVARIANT = Claim(
     name="invariant",
     statement="Whatever the codec, x_t − γ (δ_{t−1} + Σ_i δ⁽ⁱ⁾_{t−1}/n) is the iterate of uncompressed SGD on the "
-    "gradients that the run asked for.",
+    "gradients that the run evaluated.",
     refuted_by="a distance above rounding, for any codec, in any of 200 rounds on label-sorted data.",
     kind="invariance",
     source="the proof of the convergence theorem",
@@ -201,7 +201,7 @@ INVARIANT = Claim(
     measure=_distances,
     method={"server": 1.0},
     control={"server": 0.0},
-    differs="the server's memory is left out",
+    differs="the server has no error feedback",
     judge=lambda measured: [
         Check(f"{name}, {dtype}: largest distance", found["largest"], "<=", ROUNDING[dtype])
         for name, by_dtype in measured.items()

@@ -181,10 +181,10 @@ def _as_good(measured: Measured) -> Checks:
 
 MEMORY = Claim(
     name="memory",
-    statement="With memory, sending one coordinate of 31 in each step, the largest or one at random, converges like "
-    "SGD that sends all; without memory it does not.",
+    statement="With error feedback, sending one coordinate of 31 in each step, the largest or one at random, converges "
+    "like SGD that sends all; without error feedback it does not.",
     refuted_by="a suboptimality after 40 epochs above 1.5 (top-1) or 3 (random-1) times that of SGD with the same "
-    "examples; one below 100 times that without memory; or x − m that is not x₀ less all steps.",
+    "examples; one below 100 times that without error feedback; or x − m that is not x₀ less all steps.",
     kind="comparison",
     source="Theorem 2.4 and Figure 2; breast cancer in place of epsilon and RCV1, λ = 1/n, γ = 2, a = d",
     tolerance="Regression baselines. 1e-10: rounding of 569 sums of numbers up to 37. 20 times fewer bytes: 31 "
@@ -194,7 +194,7 @@ MEMORY = Claim(
     measure=_memory,
     method={"suffix": ""},
     control={"suffix": ", no memory"},
-    differs="without memory",
+    differs="without error feedback",
     judge=_as_good,
     draw=_draw_excess,
 )
@@ -283,9 +283,9 @@ def _draw_both(measured: Measured, *axes: Any) -> None:
 
 SHIFT = Claim(
     name="shift",
-    statement="On dense rows of 500 numbers and on sparse ones like texts, top-k and random-k with memory are as good "
-    "as SGD after 3 epochs, if the steps are shifted by a = d or 10 d; without the shift random-k has not recovered "
-    "from its first steps.",
+    statement="On dense rows of 500 numbers and on sparse ones like texts, top-k and random-k with error feedback are "
+    "as good as SGD after 3 epochs, if the steps are shifted by a = d or 10 d; without the shift random-k has not "
+    "recovered from its first steps.",
     refuted_by="an end above 1.5 times (top-k) or 3 times (random-k) that of SGD, or 1.5 times that of QSGD.",
     kind="comparison",
     source="Section 4 and Figures 2 and 3; generated data in place of epsilon and RCV1",
@@ -295,7 +295,7 @@ SHIFT = Claim(
     measure=_shifted,
     method={"shift": None},
     control={"shift": 1.0},
-    differs="a = 1 with memory, as for no shift",
+    differs="a = 1 with error feedback, as for no shift",
     judge=_early,
     draw=_draw_both,
     panels=2,
@@ -326,7 +326,7 @@ def _like_one(measured: Measured) -> Checks:
 
 PARALLEL = Claim(
     name="without-locks",
-    statement="Cores that write to one x without locks, each sending one coordinate with a memory of its own and "
+    statement="Cores that write to one x without locks, each sending one coordinate with its own error feedback and "
     "reading late, get as far as SGD on one core with the same number of gradients.",
     refuted_by="a suboptimality after 40 epochs above 3 times that of SGD, for 2 to 16 cores whose reads are up to W "
     "rounds late, which are W² gradients.",
@@ -338,7 +338,7 @@ PARALLEL = Claim(
     measure=_parallel,
     method={"link": "top-1"},
     control={"link": "top-1, no memory"},
-    differs="without memory",
+    differs="without error feedback",
     judge=_like_one,
     draw=_draw_excess,
 )

@@ -91,7 +91,7 @@ DETECTION = Claim(
     "separate one-class machines and than a pooled one, which are the two ends of its path.",
     refuted_by="a road on which it gains less than 0.02 of AUC over either.",
     kind="comparison",
-    source="the comparison with local and centralised machines, here on simulated readings",
+    source="the comparison with local and centralized machines, here on simulated readings",
     tolerance="Regression baselines. λ = 1 was chosen on other simulated roads.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 6, Scale.FULL: 30},
     build=lambda scale, seeds: ({"seeds": seeds}, []),

@@ -326,11 +326,11 @@ EQUAL = Claim(
     name="equal-gradients",
     statement="Where all workers have the same gradient, inverting just under half of the votes changes nothing at "
     "all, and inverting more than half turns the descent into an ascent.",
-    refuted_by="a bit of the final point that differs with 4 of 9 inverted, or a loss below that of the start with 5.",
+    refuted_by="a bit of the final point that differs with 4 of 9 inverted, or a loss below the initial one with 5.",
     kind="invariance",
     source="the vote of Algorithm 1, and the theorem's α < 1/2",
     tolerance="no difference: 5 equal votes of 9 decide whatever the other 4 say. With noise in the gradients the "
-    "honest votes are not equal, and each adversary costs; that curve is drawn beside it.",
+    "honest votes are not equal, and each adversary costs; that curve is plotted too.",
     precision=32,
     build=_equal,
     measure=_inverted,

@@ -44,7 +44,9 @@ def _gain(measured: Measured, first: str, second: str) -> float:
 
 def _seeds(scale: Scale, seeds: int) -> Built:
     share = np.median([np.bincount(labels).max() / len(labels) for _, labels in _clients("unlike", 0)])
-    return {"seeds": seeds}, [Check("median share of an unlike client's most frequent class", float(share), ">=", 0.5)]
+    return {"seeds": seeds}, [
+        Check("median fraction of an unlike client's most frequent class", float(share), ">=", 0.5)
+    ]
 
 
 _claim = functools.partial(

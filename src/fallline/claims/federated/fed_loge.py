@@ -118,7 +118,7 @@ GEOMETRY = Claim(
     control={"steps": 0},
     differs="no refinement",
     judge=lambda measured: [
-        Check("share of zeros", measured["zeros"], ">=", 0.6),
+        Check("fraction of zeros", measured["zeros"], ">=", 0.6),
         Check("largest cosine", max(measured["cosines"]), "<=", -0.09),
         Check(
             "largest relative distance of a norm from γ", max(abs(n / 0.1 - 1) for n in measured["norms"]), "<=", 0.05

@@ -94,7 +94,7 @@ def _unlike(scale: Scale, seeds: int) -> Built:
         return [accuracies(method, network(seed, 64), own, 32, 100, seed) for seed, own in enumerate(splits)]
 
     share = np.median([np.bincount(labels).max() / len(labels) for _, labels in splits[0]])
-    return {"runs": runs}, [Check("median share of a client's most frequent class", float(share), ">=", 0.4)]
+    return {"runs": runs}, [Check("median fraction of a client's most frequent class", float(share), ">=", 0.4)]
 
 
 def _gain(measured: Measured) -> Checks:

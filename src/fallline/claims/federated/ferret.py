@@ -93,7 +93,7 @@ def _errors(track: Track, sent: Any, factor: float) -> Measured:
 
 def _as_the_law(measured: Measured) -> Checks:
     law, error, bias = (np.array(measured[name]) for name in ("law", "error", "bias"))
-    yield Check("largest relative distance from the law", float(np.abs(error / law - 1).max()), "<=", 0.05)
+    yield Check("largest relative distance from the formula", float(np.abs(error / law - 1).max()), "<=", 0.05)
     yield Check("largest bias in standard errors", float(np.max(bias / np.sqrt(law / REPEATS))), "<=", 3)
     yield Check("error of two blocks over that of one, at equal work", float(error[3] / error[2]), "<=", 1)
 
@@ -108,9 +108,10 @@ ERROR_LAW = Claim(
     name="error-law",
     statement="The estimate of a change has no bias, and a mean squared error of (d + κ − 2)/K times the change's "
     "square, block by block. Blocks with budgets by their norms are no worse at equal work.",
-    refuted_by="an error more than 5% from the law, or a bias above three standard errors.",
+    refuted_by="an error more than 5% from the formula, or a bias above three standard errors.",
     kind="invariance",
-    source="the theorems on unbiased reconstruction and its error; the exact law is derived from the entries' moments",
+    source="the theorems on unbiased reconstruction and its error; the exact formula is derived from the entries' "
+    "moments",
     tolerance="400 repeats leave a standard error of up to 1.5%.",
     precision=32,
     build=_sent,

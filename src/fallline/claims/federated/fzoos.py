@@ -64,7 +64,7 @@ def _draw(measured: Measured, axis: Any) -> None:
 
 QUERIES = Claim(
     name="queries",
-    statement="On quadratics in 50 coordinates, FZooS comes within 0.01 of the least value with less than half of the "
+    statement="On quadratics in 50 variables, FZooS comes within 0.01 of the least value with less than half of the "
     "queries of FedZO, all queries counted.",
     refuted_by="more than 0.45 times the queries of FedZO with 20 directions.",
     kind="comparison",

@@ -51,8 +51,8 @@ def _draw_ratio(measured: Measured, axes: Any) -> None:
 
 RATIO = Claim(
     name="known-ratio",
-    statement="A logistic critic learns the log ratio: on 50,000 samples of each of two normal laws, E_q f − E_p f is "
-    "their symmetric KL divergence.",
+    statement="A logistic critic learns the log ratio: on 50,000 samples of each of two normal distributions, E_q f − "
+    "E_p f is their symmetric KL divergence.",
     refuted_by="a mean over the seeds that is more than 3% from the closed form.",
     kind="exact recovery",
     source="Chen et al. 2018, the optimal critic",

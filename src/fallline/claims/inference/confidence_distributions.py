@@ -89,11 +89,11 @@ def _coverage(name: str, statement: str, experiment: Any, margin: float, records
     return Claim(
         name=name,
         statement=statement,
-        refuted_by=f"intervals of 90% that hold more than {100 * margin:g} points more or less often.",
+        refuted_by=f"intervals of 90% whose coverage is off by more than {100 * margin:g} points.",
         kind="bound",
         source="the paper's definition of a predictive distribution: Q(Y*) is uniform",
-        tolerance="1 point where Q is exact under its model, 1.5 where it is so only for long records; the whole 95% "
-        "interval of the share must lie within.",
+        tolerance="1 point where Q is exact under its model, 1.5 where it is so only for long time series; the whole "
+        "95% interval of the coverage must lie within.",
         seeds=dict(zip(Scale, records, strict=True)),
         build=_records,
         measure=_shares,

@@ -49,7 +49,8 @@ def _draw_equal(measured: Measured, axes: Any) -> None:
 
 EQUAL = Claim(
     name="wasserstein-misleads",
-    statement="Two samples of 400 from one normal law in 50 dimensions are far apart in W₁, and near for one ReLU.",
+    statement="Two samples of 400 from one normal distribution in 50 dimensions are far apart in W₁, and near for one "
+    "ReLU.",
     refuted_by="a critic's distance, on the rows that it was trained on, above 0.8 or above an eighth of W₁.",
     kind="comparison",
     source="the introduction, and the theorem on Gaussians",
@@ -98,7 +99,7 @@ def _draw_gaussians(measured: Measured, axes: Any) -> None:
 
 GAUSSIANS = Claim(
     name="one-relu-for-gaussians",
-    statement="Between normal laws the distance for one ReLU is within a constant factor of Wasserstein's.",
+    statement="Between normal distributions the distance for one ReLU is within a constant factor of Wasserstein's.",
     refuted_by="a correlation with W₂ below 0.85 over 25 pairs, or a ratio outside 0.2 to 1.",
     kind="bound",
     source="the theorem on Gaussians",
@@ -158,7 +159,7 @@ NETWORKS = Claim(
     measure=_measure_networks,
     method={"is_mixed": False},
     control={"is_mixed": True},
-    differs="the rows of both samples are dealt out anew at random",
+    differs="the rows of both samples are shuffled at random",
     judge=_judge_networks,
     draw=_draw_networks,
     precision=32,
@@ -203,7 +204,7 @@ def _draw_counts(measured: Measured, axes: Any) -> None:
 COUNTS = Claim(
     name="birthday-test",
     statement="Near-duplicates count generators that know 50, 200 and 800 digits and add noise of 0.02, and uniform "
-    "laws on 365 to 10,000 values.",
+    "distributions on 365 to 10,000 values.",
     refuted_by="a count that is off by more than 20%.",
     kind="bound",
     source="Arora, Risteski and Zhang 2018, the birthday test",

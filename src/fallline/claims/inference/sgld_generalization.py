@@ -121,7 +121,7 @@ def _hypotheses() -> list[Check]:
     gradients = jax.vmap(_logistic_gradient, in_axes=(None, 0, 0))(w, x[:1000], y[:1000])
     clipped = jax.vmap(lambda g: clipped_mean(g[None], CLIP))(gradients)
     return [
-        Check("|population error − share of 100,000 examples|, in standard errors", apart, "<=", 4.0),
+        Check("|population error − fraction of 100,000 examples|, in standard errors", apart, "<=", 4.0),
         Check("longest clipped gradient", float(np.linalg.norm(clipped, axis=1).max()), "<=", CLIP * (1 + 1e-12)),
     ]
 
@@ -152,7 +152,7 @@ def _below_the_bound(measured: Measured) -> Checks:
             yield _below(cell, run)
         yield Check(name, ratio, ">=", 2.5)
         yield Check(name, ratio, "<=", 4.5)
-        yield Check(f"{sampler}: the account in the state less the planned one, in nats", apart, "<=", 1e-9)
+        yield Check(f"{sampler}: the bound in the state less the planned one, in nats", apart, "<=", 1e-9)
 
 
 def _draw_gaps(measured: Measured, *axes: Any) -> None:
@@ -266,7 +266,7 @@ def _three_or_eight(scale: Scale, seeds: int) -> Built:
     orders = np.stack([np.random.default_rng(seed).permutation(len(y)) for seed in range(seeds)])
     test, train = np.split(orders, [round(0.3 * len(y))], axis=1)
     return {"train": (x[train], y[train]), "test": (x[test], y[test]), "seeds": seeds}, [
-        Check("smallest share of either label", float(min(np.mean(y == 1), np.mean(y == -1))), ">=", 0.4),
+        Check("smallest fraction of either label", float(min(np.mean(y == 1), np.mean(y == -1))), ">=", 0.4),
         Check("labels that are neither −1 nor 1", float(np.sum(~np.isin(y, (-1, 1)))), "<=", 0.0),
     ]
 

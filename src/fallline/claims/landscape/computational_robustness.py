@@ -82,8 +82,8 @@ def _draw_rules(measured: Measured, axis: Any) -> None:
 
 RULE = Claim(
     name="hidden-rule",
-    statement="The hidden rule is right for examples whose inputs moved by 0.5; the linear rule is always right, and "
-    "always wrong once they moved by 0.1.",
+    statement="The hidden rule is correct for examples whose inputs moved by 0.5; the linear rule is always correct, "
+    "and always wrong once they moved by 0.1.",
     refuted_by="An accuracy of the hidden rule below 0.999, or below 0.99 after an attack.",
     kind="comparison",
     source="the robust and the linear classifier of Theorem 1.1, for this construction",
@@ -176,8 +176,8 @@ def _draw_networks(measured: Measured, axis: Any) -> None:
 
 TRAINING = Claim(
     name="training-finds-the-leak",
-    statement="A network of 100 ReLUs does not find the hidden rule in 20,000 examples. With the leak it is right, and "
-    "wrong once inputs move by 0.1.",
+    statement="A network of 100 ReLUs does not find the hidden rule in 20,000 examples. With the leak it is correct, "
+    "and wrong once inputs move by 0.1.",
     refuted_by="An accuracy without the leak outside of 0.47 to 0.53, or above 0.1 under attack.",
     kind="comparison",
     source="Theorem 1.1 on statistical queries, illustrated",
@@ -232,7 +232,8 @@ CHOICE = Claim(
     refuted_by="A choice that is wrong for more than 1% of new examples under attack.",
     kind="bound",
     source="the bound for finite classes; the constant is for this construction",
-    tolerance="Another rule is right for an example with a probability of at most ½, and for all of them with 2⁻¹⁰/N.",
+    tolerance="Another rule is correct for an example with a probability of at most ½, and for all of them with "
+    "2⁻¹⁰/N.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 20},
     build=_classes,
     measure=_choices,

@@ -128,7 +128,7 @@ def _shared(measured: Measured) -> Checks:
         yield Check(f"{name}: error of all units over the partner's", means["error of all units"] / partner, "<=", 0.75)
         sparse = means["error of half the units"] / partner
         yield Check(f"{name}: error of at most half of them over the partner's", sparse, "<=", 0.85)
-        yield Check(f"{name}: share of clusters with units of both", means["mixed clusters"], ">=", 0.8)
+        yield Check(f"{name}: fraction of clusters with units of both", means["mixed clusters"], ">=", 0.8)
 
 
 def _draw(measured: Measured, *axes: Any) -> None:

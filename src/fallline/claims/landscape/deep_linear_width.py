@@ -129,7 +129,7 @@ WIDE = Claim(
     source="Abstract and main theorem; its constants are recalled, not read",
     tolerance="The bound as it stands, in each of 300 steps and for each seed. 15% between the medians over the seeds "
     "is a regression baseline. The theorem's constant C is unknown, so its hypothesis on the width cannot be checked: "
-    "at C = 1 it asks for m ≥ 77,000 at L = 3 and 258,000 at L = 10, and these widths test more than the theorem "
+    "at C = 1 it requires m ≥ 77,000 at L = 3 and 258,000 at L = 10, and these widths test more than the theorem "
     "says.",
     seeds={Scale.SMOKE: 3, Scale.SMALL: 3, Scale.FULL: 10},
     build=_grid,
@@ -161,7 +161,7 @@ NARROW = Claim(
     control={"judged": (64, 1024)},
     differs="widths from 64 on",
     judge=lambda measured: [
-        Check(f"L = {depth}, m = {width}: share of the runs that reach 1e-3", cell["share at 1e-3"], "<=", 0.0)
+        Check(f"L = {depth}, m = {width}: fraction of the runs that reach 1e-3", cell["share at 1e-3"], "<=", 0.0)
         for (depth, width), cell in _judged(measured).items()
     ],
 )

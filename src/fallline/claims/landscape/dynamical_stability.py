@@ -101,14 +101,14 @@ def _draw_minima(measured: Measured, traces: Any, errors: Any) -> None:
 TRACE = Claim(
     name="trace",
     statement="Minima at which SGD with a batch of one ends have a trace of the Hessian of at most 2/η, so that a "
-    "larger step generalizes better on a sparse target; gradient descent is held by the largest eigenvalue alone.",
+    "larger step generalizes better on a sparse target; gradient descent is limited by the largest eigenvalue alone.",
     refuted_by="A run that reached zero loss with a trace above 1.02 · 2/η; a test error that does not fall with η; or "
     "gradient descent that meets the trace's condition where it is told to start beyond it.",
     kind="bound",
     source="The stability conditions for SGD and gradient descent, and the diagonal linear network, of which no figure "
     "is quoted: sizes, rates and schedule are our own",
     tolerance="1.02: the condition is of the linearization, and the runs end at a distance from the minimum that "
-    "their last noise gives. 3 for gradient descent is a regression baseline. Loss 1e-9: interpolation, beside "
+    "their last noise gives. 3 for gradient descent is a regression baseline. Loss 1e-9: interpolation, compared with "
     "targets of the size 1. Errors must fall over η ≥ 0.02, where the condition binds.",
     seeds={Scale.SMOKE: 2, Scale.SMALL: 3, Scale.FULL: 10},
     build=_nets,
@@ -176,7 +176,7 @@ OPERATOR = Claim(
     name="largest-stable-step",
     statement="SGD on a linear model is stable in the mean square exactly up to the step at which ρ(T) = 1; the "
     "condition at S = I and that of the trace are necessary, the second the weaker.",
-    refuted_by="E‖d‖², moved exactly, that grows at 0.98 of that step or falls at 1.02; or a condition that refuses "
+    refuted_by="E‖d‖², moved exactly, that grows at 0.98 of that step or falls at 1.02; or a condition that rejects "
     "a stable step.",
     kind="bound",
     source="Linear stability, and the necessary conditions",

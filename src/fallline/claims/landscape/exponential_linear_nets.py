@@ -146,7 +146,7 @@ NEAR_IDENTITY = Claim(
     build=lambda scale, seeds: _near_identity(DEPTHS[scale], seeds, -1.0),
     measure=_times,
     control={"target": 2.0},
-    differs="a target of 2, on the same side of 0 as the start",
+    differs="a target of 2, on the same side of 0 as the initial product",
     judge=lambda measured: _exponential(measured, 0.4),
     draw=_draw,
     panels=3,
@@ -197,7 +197,7 @@ def _ever_more_are_late(measured: Measured) -> Checks:
     first, last = (binomial_interval(late[i], len(rows[i]["steps"])) for i in (0, -1))
     growth = min(np.diff([row["censored"] for row in rows]))
     name = f"lower end of its 95% interval at k = {depths[-1]}, over the upper at {depths[0]}"
-    yield Check("smallest growth of the share at the cap, from a depth to the next", growth, ">=", 0.0)
+    yield Check("smallest growth of the fraction at the cap, from a depth to the next", growth, ">=", 0.0)
     yield Check(name, last[0], ">=", first[1])
 
 
@@ -205,16 +205,16 @@ MATRICES = Claim(
     name="matrices",
     statement="It occurs in higher dimension too: of products of 5 × 5 matrices near the identity, fitted to minus the "
     "identity by gradient descent, ever fewer arrive within a given number of steps as the number of factors grows.",
-    refuted_by="a share of late runs that falls with the depth, or is not larger at the last than at the first.",
+    refuted_by="a fraction of late runs that falls with the depth, or is not larger at the last than at the first.",
     kind="rate",
     source="Abstract (matrices)",
-    tolerance="The share never falls, and the 95% Clopper–Pearson intervals at the first and the last depth are apart. "
-    "The identity plus 0.1 times Gaussian entries of variance 1/5; all else as for xavier.",
+    tolerance="The fraction never falls, and the 95% Clopper–Pearson intervals at the first and the last depth are "
+    "apart. The identity plus 0.1 times Gaussian entries of variance 1/5; all else as for xavier.",
     seeds={Scale.SMOKE: 20, Scale.SMALL: 60, Scale.FULL: 1000},
     build=_matrices,
     measure=_times,
     control={"target": 2.0},
-    differs="a target of twice the identity, whose determinant has the sign of the start's",
+    differs="a target of twice the identity, whose determinant has the sign of the initial one",
     judge=_ever_more_are_late,
     draw=_draw,
     panels=3,

@@ -89,7 +89,7 @@ def _limits(track: Track, X: Any, y: Any, maps: Any, steps: int, descent: Any) -
 MIRROR = Claim(
     name="mirror-descent",
     statement="On least squares with more coefficients than examples mirror descent ends at the solution of least "
-    "Bregman divergence from its start, whatever the step size and with minibatches too.",
+    "Bregman divergence from its initial point, whatever the step size and with minibatches too.",
     refuted_by="a run that ends further than 1e-6 from that solution, relative to its size.",
     kind="invariance",
     source="Theorems 1 and 2 of Gunasekar et al. 2018",
@@ -148,8 +148,8 @@ def _margins(track: Track, X: Any, labels: Any, best: Mapping[str, Any], steps: 
 def _own_norm(measured: Measured) -> Checks:
     for norm, shares in measured.items():
         others = max(share for other, share in shares.items() if other != norm)
-        yield Check(f"{norm}: margin in its own norm, as a share of the largest", shares[norm], ">=", 0.985)
-        yield Check(f"{norm}: that share beside the best in another norm", shares[norm] - others, ">=", 0.0)
+        yield Check(f"{norm}: margin in its own norm, as a fraction of the largest", shares[norm], ">=", 0.985)
+        yield Check(f"{norm}: that fraction relative to the best in another norm", shares[norm] - others, ">=", 0.0)
 
 
 def _draw_margins(measured: Measured, axis: Any) -> None:
@@ -162,7 +162,7 @@ def _draw_margins(measured: Measured, axis: Any) -> None:
 MARGINS = Claim(
     name="steepest-descent",
     statement="On separable data steepest descent in a norm ends in the direction of the largest margin in that norm.",
-    refuted_by="a margin below 0.985 of the largest in its own norm, or a larger share in another norm.",
+    refuted_by="a margin below 0.985 of the largest in its own norm, or a larger fraction in another norm.",
     kind="comparison",
     source="Theorem 5 of Gunasekar et al. 2018",
     tolerance="Regression baselines. 100,000 normalized steps.",
@@ -197,7 +197,7 @@ NETWORK = Claim(
     name="quadratic-network",
     statement="With k(k + 1)/2 > n units, every local search on a quadratic network with weight decay ends at the "
     "global optimum.",
-    refuted_by="a start from which the smallest eigenvalue of the convex problem's gradient ends below −1e-6.",
+    refuted_by="an initial point from which the smallest eigenvalue of the convex problem's gradient ends below −1e-6.",
     kind="bound",
     source="Theorem 1 of Du and Lee 2018; the bound of the gap is convexity",
     tolerance="Regression baselines. The gap is at most 1e-6 times 2 g / λ: 1e-5.",
@@ -209,7 +209,7 @@ NETWORK = Claim(
     differs="two units",
     judge=lambda measured: [
         Check("smallest eigenvalue of ∇g(M)", min(measured["lowest"]), ">=", -1e-6),
-        Check("largest proved distance from the global optimum", max(measured["gap"]), "<=", 1e-5),
+        Check("largest certified distance from the global optimum", max(measured["gap"]), "<=", 1e-5),
     ],
 )
 
@@ -251,7 +251,7 @@ def _traces(track: Track, matrices: Any, eigenvalues: Any, y: Any, least: float,
 def _least_norm(measured: Measured) -> Checks:
     rows, least = measured["start, trace, predicted trace"], measured["least nuclear norm"]
     off = max(abs(trace / predicted - 1) for _, trace, predicted in rows)
-    yield Check("largest relative distance of a trace from the law", off, "<=", 0.01)
+    yield Check("largest relative distance of a trace from the formula", off, "<=", 0.01)
     for (_, trace, _), threshold in zip(rows[-2:], (1e-2, 1e-3), strict=True):
         yield Check("trace over the least nuclear norm, less 1", abs(trace / least - 1), "<=", threshold)
 
@@ -260,10 +260,10 @@ SMALL_STARTS = Claim(
     name="small-starts",
     statement="Gradient descent on U with measurements of UUᵀ that commute ends, from αI with α → 0, at the matrix of "
     "least nuclear norm; for each α at the solution of least entropy relative to α².",
-    refuted_by="a trace more than 1% off the law for α, or more than 1e-2 and 1e-3 above the least nuclear norm for "
-    "α = 0.01 and 1e-4.",
+    refuted_by="a trace more than 1% off the formula for α, or more than 1e-2 and 1e-3 above the least nuclear norm "
+    "for α = 0.01 and 1e-4.",
     kind="exact recovery",
-    source="Theorem 1 of Gunasekar et al. 2017; the law for each α follows from the gradient flow",
+    source="Theorem 1 of Gunasekar et al. 2017; the formula for each α follows from the gradient flow",
     tolerance="Regression baselines.",
     build=_commuting,
     measure=_traces,

@@ -33,12 +33,12 @@ def _found(track: Track, trials: int, students: int) -> Measured:
 
 def _is_common(measured: Measured) -> Checks:
     share, values = measured["bad"] / measured["trials"], np.asarray(measured["values"])
-    yield Check("share of the searches that end at a bad minimum", share, ">=", 0.03)
+    yield Check("fraction of the searches that end at a bad minimum", share, ">=", 0.03)
     yield Check("the same, at most", share, "<=", 0.3)
     off = np.abs(values[values > 1e-3] - 0.021508)
     yield Check("largest distance of a bad value from the published one", float(np.max(off, initial=0)), "<=", 1e-5)
     bad = [sure for sure, value in zip(measured["certified"], values, strict=True) if value > 1e-3]
-    yield Check("share of the bad minima that are certified", float(np.mean(bad)) if bad else 0.0, ">=", 1.0)
+    yield Check("fraction of the bad minima that are certified", float(np.mean(bad)) if bad else 0.0, ">=", 1.0)
 
 
 def _draw(measured: Measured, axis: Any) -> None:
@@ -51,7 +51,7 @@ COMMON = Claim(
     name="common",
     statement="With eight students for eight teachers one search in eight ends at a local minimum of value 0.0215; "
     "with a ninth student hardly any does.",
-    refuted_by="A share outside of 0.03 to 0.3, another value, or a minimum that the bound does not certify.",
+    refuted_by="A fraction outside of 0.03 to 0.3, another value, or a minimum that the bound does not certify.",
     kind="comparison",
     source="Table 1: 126 of 1,000 for (8, 8), 1 of 1,000 for (8, 9); values from the published results",
     tolerance="0.03 to 0.3 holds for 0.126 with 40 searches and more; 1e-5 is the last published digit.",

@@ -142,7 +142,7 @@ def _accuracies(track: Track, data: Any, steps: int, penalty: float) -> Measured
 
 
 def _stays_accurate(measured: Measured) -> Checks:
-    yield Check("share of the weights left by 3,000 paths", measured["share"][1], "<=", 0.05)
+    yield Check("fraction of the weights left by 3,000 paths", measured["share"][1], "<=", 0.05)
     yield Check("accuracy lost with them", measured["trained"] - measured["sparse"][1], "<=", 0.015)
 
 

@@ -85,7 +85,7 @@ def _land_on_kinks(measured: Measured) -> Checks:
     yield Check("mean number of pre-activations that Adam leaves at 0", float(np.mean(measured["near"])), ">=", 3.0)
     yield Check("the same, at most", float(np.mean(measured["near"])), "<=", 11.0)
     without = float(np.mean([count == 0 for count in measured["flat"]]))
-    yield Check("share of the runs without a flat side", without, ">=", 0.75)
+    yield Check("fraction of the runs without a flat side", without, ">=", 0.75)
     yield Check("largest gradient along the kinks", max(measured["gradient"]), "<=", 1e-6)
     yield Check("least λ/μ", min(measured["least"]), ">=", 0.0)
     yield Check("largest λ/μ", max(measured["most"]), "<=", 1.0)
@@ -105,7 +105,7 @@ KINKS = Claim(
     kind="comparison",
     source="Table 1, row (10, 1, 1000): 7.25 on average, none flat",
     tolerance="Regression baselines. λ/μ in [0, 1] and the vanishing gradient are the conditions themselves; 1e-6 "
-    "beside a loss of some hundred.",
+    "compared with a loss of some hundred.",
     seeds={Scale.SMOKE: 2, Scale.SMALL: 4, Scale.FULL: 40},
     build=_trainings,
     measure=_ends,
@@ -161,7 +161,8 @@ def _draw_rises(measured: Measured, axis: Any) -> None:
 
 MINIMUM = Claim(
     name="minimum",
-    statement="At a point on kinks the test proves a local minimum, where the Hessian alone proves nothing.",
+    statement="At a nondifferentiable point (a kink) the test proves a local minimum, where the Hessian alone proves "
+    "nothing.",
     refuted_by="No verdict, or a random direction along which the loss falls before the next kink.",
     kind="exact recovery",
     source="Theorem 1 and Section 3",

@@ -99,8 +99,8 @@ def _draw_corridor(measured: Measured, axis: Any) -> None:
 
 NEAREST = Claim(
     name="nearest-solution",
-    statement="On a generalized linear model gradient descent ends at the solution nearest to its start, and keeps to "
-    "the corridor between distance and misfit.",
+    statement="On a generalized linear model gradient descent ends at the solution nearest to its initial point, and "
+    "keeps to the corridor between distance and misfit.",
     refuted_by="An end elsewhere, or a point outside of the corridor with the constants of the whole space.",
     kind="exact recovery",
     source="Theorem 2.1 and Section 3.1",

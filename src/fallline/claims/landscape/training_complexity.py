@@ -46,7 +46,7 @@ def _is_as_predicted(measured: Measured) -> Checks:
     yield Check(
         "largest distance of degrees 1, 2 and 4 from theory", np.abs(seen - said)[:, [0, 1, 3]].max(), "<=", 0.2
     )
-    yield Check("least share of degree 3 that is left", float(seen[:, 2].min()), ">=", 0.9)
+    yield Check("least fraction of degree 3 that is left", float(seen[:, 2].min()), ">=", 0.9)
 
 
 def _draw_curves(measured: Measured, axis: Any) -> None:
@@ -68,7 +68,7 @@ CURVES = Claim(
     name="curves",
     statement="Gradient descent on the output weights of a ReLU network learns the harmonics of a target in the order "
     "of their degrees, at the predicted speeds, and never that of degree 3.",
-    refuted_by="A projection more than 0.2 away from (1 − ηa_k²)ᵗ, or degree 3 learnt by more than a tenth.",
+    refuted_by="A projection more than 0.2 away from (1 − ηa_k²)ᵗ, or degree 3 learned by more than a tenth.",
     kind="rate",
     source="The operator of gradient descent and the theorem of Funk and Hecke; sizes are our own",
     tolerance="Regression baselines. They allow for the error of finite samples.",

@@ -149,8 +149,8 @@ def _all_best(track: Track, dims: Any, count: int) -> Measured:
 def _grows(measured: Measured) -> Checks:
     shares = list(measured.values())
     large = next((share for name, share in measured.items() if name.endswith(": 20")), shares[-1])
-    yield Check("share of data sets with all of the best tokens, at d = 20", large, ">=", 0.75)
-    yield Check("that less the share at the smallest d", large - shares[0], ">=", 0.3)
+    yield Check("fraction of data sets with all of the best tokens, at d = 20", large, ">=", 0.75)
+    yield Check("that less the fraction at the smallest d", large - shares[0], ">=", 0.3)
     yield Check("largest fall from one d to the next", float(-min(np.diff(shares))), "<=", 0.15)
 
 
@@ -162,7 +162,7 @@ def _draw_shares(measured: Measured, axis: Any) -> None:
 BEST = Claim(
     name="best-tokens",
     statement="The more dimensions, the more often gradient descent selects the best token of every sample.",
-    refuted_by="at d = 20 less than 0.75 of the data sets, or not 0.3 more than at d = 2; or a share that falls by "
+    refuted_by="at d = 20 less than 0.75 of the data sets, or not 0.3 more than at d = 2; or a fraction that falls by "
     "more than 0.15 from one d to the next.",
     kind="comparison",
     source="the paper's experiment on over-parametrization",

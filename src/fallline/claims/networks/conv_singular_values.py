@@ -67,7 +67,7 @@ EXACT = Claim(
     refuted_by="A kernel for which one of them differs from the dense matrix's by more than rounding.",
     kind="invariance",
     source="The theorem on the singular values of multi-channel convolutions; the sizes are ours",
-    tolerance="1e-10: rounding of values of the size 10 in 64 bits.",
+    tolerance="1e-10: rounding of values of the size 10 in float64.",
     seeds={Scale.SMOKE: 2, Scale.SMALL: 20, Scale.FULL: 100},
     build=functools.partial(_kernels, shape=(3, 3, 3, 4), n=8),
     measure=_difference,
@@ -110,7 +110,7 @@ FAST = Claim(
     kind="comparison",
     source="The comparison of run times with the full singular value decomposition; sizes are ours",
     tolerance="Regression baselines. The least time of each is compared; this was changed after first runs that "
-    "compared medians and had ratios of 211 and 39. The ratio depends on the load: beside three other programs on two "
+    "compared medians and had ratios of 211 and 39. The ratio depends on the load: with three other programs on two "
     "cores it was 45.",
     build=functools.partial(_kernels, shape=(3, 3, 8, 8), n=10),
     measure=_seconds,
@@ -145,7 +145,7 @@ CLIPPED = Claim(
     refuted_by="A clipped kernel whose matrix is not the dense matrix with its singular values clipped.",
     kind="invariance",
     source="The projection onto the ball of the operator norm",
-    tolerance="1e-10, relative to the bound: an identity in 64 bits.",
+    tolerance="1e-10, relative to the bound: an identity in float64.",
     seeds={Scale.SMOKE: 2, Scale.SMALL: 20, Scale.FULL: 100},
     build=functools.partial(_kernels, shape=(3, 3, 3, 4), n=8),
     measure=_clipped,

@@ -96,7 +96,7 @@ OPTIMUM = Claim(
     kind="exact recovery",
     source="The convex program and its dual",
     tolerance="1e-8 for rounding after 5,000 steps, 1e-5 for Adam with 50 units. In a first run ADMM ended at "
-    "residuals of 1e-10, and the value was 1.7e-8 above the bound; since then it goes on to 1e-12.",
+    "residuals of 1e-10, and the value was 1.7e-8 above the bound; since then it continues to 1e-12.",
     build=_few_examples,
     measure=_gaps,
     method={"options": {"patterns": "all"}},

@@ -78,7 +78,7 @@ MAP = Claim(
     name="map",
     statement="From 50 labels a class the network maps Indian Pines better than a support vector machine on means over "
     "5 × 5 pixels.",
-    refuted_by="A share of right pixels, among those without a label in the training, below that of the machine.",
+    refuted_by="An accuracy, on the pixels without a training label, below that of the support vector machine.",
     kind="comparison",
     source="The comparison with methods that see small windows; here on another scene and with fewer labels",
     tolerance="None: the two are compared on the same pixels.",
@@ -204,7 +204,7 @@ SPEED = Claim(
     statement="One pass over the whole image is 50 times faster than the same network on a patch for each pixel.",
     refuted_by="A ratio below 50 on 48 × 48 pixels, with patches of 16 × 16.",
     kind="comparison",
-    source="The paper's comparison of inference times; each patch repeats the work of its neighbours",
+    source="The paper's comparison of inference times; each patch repeats the work of its neighbors",
     tolerance="Regression baselines. A patch has 256 pixels. A first run, on 64 × 64 pixels, took too long; the size "
     "was changed after it, the threshold was not.",
     build=_image,

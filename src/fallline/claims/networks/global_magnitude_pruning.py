@@ -97,7 +97,7 @@ def _gain(measured: Measured, seeds: int) -> Effects:
 POOLED = Claim(
     name="pooled",
     statement="With 5% of the weights left, the largest of all layers together do better than the largest of each.",
-    refuted_by="A mean accuracy after training on that is less than 5 points above that of equal shares.",
+    refuted_by="A mean accuracy after fine-tuning that is less than 5 points above that of equal fractions.",
     kind="comparison",
     source="The comparison on image data; here handwritten digits and a dense network of 64-300-100-10",
     tolerance="Regression baselines. The experiment was changed after a first run: it left 1%, 502 weights, with "
@@ -107,11 +107,12 @@ POOLED = Claim(
     measure=_pruned,
     method={"options": {"method": "global"}},
     control={"options": {"method": "uniform"}},
-    differs="the same share of each layer",
+    differs="the same fraction of each layer",
     judge=functools.partial(_is_better, margin=0.05),
     precision=32,
-    finding="On these small digits it is the other way round: 81% of the test digits are right, and 91% with equal "
-    "shares. The first layer has few inputs and therefore the largest weights, so that the second keeps 139 of 30,000.",
+    finding="On these small digits it is the other way round: the test accuracy is 81%, and 91% with equal "
+    "fractions. The first layer has few inputs and therefore the largest weights, so that the second keeps 139 of "
+    "30,000.",
     effects=_gain,
 )
 
@@ -119,7 +120,7 @@ MINIMUM = Claim(
     name="minimum",
     statement="In a deep and narrow network a minimum of 64 weights a layer saves what pruning all layers together "
     "destroys, with 5% of the weights left.",
-    refuted_by="A mean accuracy after training on that is less than 4 points above that without a minimum.",
+    refuted_by="A mean accuracy after fine-tuning that is less than 4 points above that without a minimum.",
     kind="comparison",
     source="The minimum threshold; here handwritten digits and eight hidden layers of 64 units",
     tolerance="Regression baselines.",

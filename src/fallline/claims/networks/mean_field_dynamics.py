@@ -115,7 +115,7 @@ FOLLOWS = Claim(
     statement="SGD with one example in each step and small steps follows the flow for infinitely many units, and more "
     "closely with more units.",
     refuted_by="A risk that is off by more than 0.08 with 400 units, or further off than with 100; lengths of the "
-    "weights whose mean or spread is off by more than 6%.",
+    "weights whose mean or standard deviation is off by more than 6%.",
     kind="comparison",
     source="The example of two centered Gaussians in 40 dimensions, Δ = 0.8; the flow is that for many dimensions",
     tolerance="Regression baselines. Means over five seeds; this was changed after a first run with one seed, whose "
@@ -139,7 +139,7 @@ _CONTRASTS = (0.2, 0.4, 0.5, 0.6)
 
 def _lengths(scale: Scale, seeds: int) -> Built:
     radii = _radii({Scale.SMOKE: 50, Scale.SMALL: 400, Scale.FULL: 4000}[scale])
-    return {"radii": radii}, [Check("spread of the lengths at the start", float(radii.std()), ">=", 0.05)]
+    return {"radii": radii}, [Check("standard deviation of the lengths at the start", float(radii.std()), ">=", 0.05)]
 
 
 def _phases(track: Track, radii: Any, together: bool) -> Measured:
@@ -156,9 +156,9 @@ def _phases(track: Track, radii: Any, together: bool) -> Measured:
 def _has_two(measured: Measured) -> Checks:
     for contrast, spread, risk in zip(measured["contrast"], measured["spread"], measured["risk"], strict=True):
         if contrast < 0.47:
-            yield Check(f"spread of the lengths, Δ = {contrast}", spread, "<=", 1e-4)
+            yield Check(f"standard deviation of the lengths, Δ = {contrast}", spread, "<=", 1e-4)
         else:
-            yield Check(f"spread of the lengths, Δ = {contrast}", spread, ">=", 0.1)
+            yield Check(f"standard deviation of the lengths, Δ = {contrast}", spread, ">=", 0.1)
             yield Check(f"risk, Δ = {contrast}", risk, "<=", 1e-6)
 
 

@@ -137,7 +137,7 @@ def _draw(measured: Measured, axis: Any) -> None:
 
 ROBUST = Claim(
     name="robust",
-    statement="Training at the worst inputs nearby gives a network that keeps much of its accuracy under attack, where "
+    statement="Adversarial training gives a network that keeps much of its accuracy under attack, where "
     "one trained on clean inputs has none left. One step, and attacks on another network, are weaker.",
     refuted_by="Less than 92% on clean digits or 35% after attacks of radius 0.2, more than 5% without such training, "
     "or a weaker attack that breaks more.",
@@ -214,7 +214,7 @@ ALIKE = Claim(
     panels=2,
     precision=32,
     finding="After training on clean digits the losses differ by 10.6% of their rise for half of the digits, a little "
-    "more than allowed; after training under attack by 5.4%. There were no outliers.",
+    "more than allowed; after adversarial training by 5.4%. There were no outliers.",
 )
 
 
@@ -242,14 +242,14 @@ def _needs_width(measured: Measured) -> Checks:
 
 CAPACITY = Claim(
     name="capacity",
-    statement="To classify robustly takes a larger network than to classify: a small one that is trained under attack "
+    statement="To classify robustly takes a larger network than to classify: a small one that is trained adversarially "
     "does not even learn the clean inputs.",
     refuted_by="8 units a layer that learn less than 70% without attacks or lose less than 20 points by them, or 200 "
     "that lose more than 5.",
     kind="comparison",
     source="The experiments on network capacity; widths are ours",
-    tolerance="From a first look at one short training, where 8 units under attack were right for 11% of clean digits. "
-    "The first run was on 200 digits, where 200 units lost 5.5 points; since then it is on all 597 at each scale.",
+    tolerance="From a first look at one short training, where 8 adversarially trained units had a clean accuracy of "
+    "11%. The first run was on 200 digits, where 200 units lost 5.5 points; since then it is on all 597 at each scale.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 10},
     build=_digits,
     measure=_lost,

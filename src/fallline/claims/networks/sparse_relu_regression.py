@@ -49,7 +49,7 @@ def _errors(track: Track, sets: Any, steps: int, nonzeros: int) -> Measured:
 def _is_better(measured: Measured) -> Checks:
     means = {name: float(np.mean(values)) for name, values in measured.items()}
     yield Check("error, relative to that with all weights", means["sparse"] / means["dense"], "<=", 0.7)
-    yield Check("error, relative to that of 5 nearest neighbours", means["sparse"] / means["neighbours"], "<=", 1.0)
+    yield Check("error, relative to that of 5 nearest neighbors", means["sparse"] / means["neighbours"], "<=", 1.0)
 
 
 def _smaller_error(measured: Measured, seeds: int) -> Effects:
@@ -60,10 +60,10 @@ SPARSE = Claim(
     name="sparse",
     statement="With 160 of 2,121 weights the mean squared error on new points is at most 0.7 times that with all, from "
     "300 examples of a function of four of ten inputs.",
-    refuted_by="A larger error, on average over the data sets, or one above that of nearest neighbours.",
+    refuted_by="A larger error, on average over the data sets, or one above that of nearest neighbors.",
     kind="comparison",
     source="That sparsity, not the number of parameters, decides the error; function and sizes are our own",
-    tolerance="Regression baselines. Kernel ridge regression is measured beside it and may be better.",
+    tolerance="Regression baselines. Kernel ridge regression is also measured and may be better.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 20},
     build=_samples,
     measure=_errors,
@@ -72,8 +72,8 @@ SPARSE = Claim(
     differs="all weights may be nonzero",
     judge=_is_better,
     precision=32,
-    finding="0.75 of the error of the dense network: 0.15, 0.29 and 0.29 beside 0.30, 0.38 and 0.30 for three data "
-    "sets. Nearest neighbours have 0.31, kernel ridge regression 0.28.",
+    finding="0.75 of the error of the dense network: 0.15, 0.29 and 0.29 against 0.30, 0.38 and 0.30 for three data "
+    "sets. Nearest neighbors have 0.31, kernel ridge regression 0.28.",
     effects=_smaller_error,
 )
 

@@ -164,7 +164,7 @@ AT_REST = Claim(
     "does not grow at all without noise.",
     refuted_by="a regret above 0.3 D √(V + 4G² + 10L²) at any noise level, or one that changes with T without noise.",
     kind="bound",
-    source="the theorem on convex functions, for independent draws",
+    source="the theorem on convex functions, for i.i.d. samples",
     tolerance="Regression baselines. The theorem's constant is larger than 0.3. 1%: after the target is reached "
     "nothing is lost.",
     seeds=SEEDS,
@@ -357,13 +357,13 @@ def _prices(track: Track, streams: Mapping[str, Any], learner: Learner) -> Measu
 
 PRICE = Claim(
     name="price",
-    statement="The theorems are about growth, not about constants: on independent draws and on a target that flips "
+    statement="The theorems are about growth, not about constants: on i.i.d. samples and on a target that flips "
     "each round gradient descent with the best of nine step sizes has less regret, but not by more than a factor of 6.",
     refuted_by="more than 6 times its regret.",
     kind="comparison",
     source="beyond the paper, which has no experiments",
     tolerance="Regression baselines. The best step size is chosen afterwards, on the same streams.",
-    finding="The factor is larger: after 4000 rounds 8.8 on independent draws and 31 on the flipping target. Which of "
+    finding="The factor is larger: after 4000 rounds 8.8 on i.i.d. samples and 31 on the flipping target. Which of "
     "the nine step sizes is best is only known afterwards; with the usual D/(G√t) the first factor is 1.7.",
     seeds=SEEDS,
     build=_unfavorable,

@@ -64,14 +64,14 @@ def _fixed(track: Track, seeds: int, teams: tuple[int, ...], graph: str, steps: 
 def _gains(measured: Measured, least: float = 0.04) -> Checks:
     for team, runs in measured.items():
         gain = runs["graph"]["returns"][-1] - runs["none"]["returns"][-1]
-        yield Check(f"{team}: gain as a share of the best return", gain, ">=", least)
+        yield Check(f"{team}: gain as a fraction of the best return", gain, ">=", least)
 
 
 def _gains_at_equilibria(measured: Measured) -> Checks:
     yield from _gains(measured)
     for team, runs in measured.items():
         share = min(float(np.mean(np.array(run["gaps"]) < 0.01)) for run in runs.values())
-        yield Check(f"{team}: share of runs with a Nash gap below 1%, for the worse graph", share, ">=", 0.85)
+        yield Check(f"{team}: fraction of runs with a Nash gap below 1%, for the worse graph", share, ">=", 0.85)
 
 
 def _draw(measured: Measured, *axes: Any) -> None:
@@ -83,7 +83,7 @@ def _draw(measured: Measured, *axes: Any) -> None:
 def _gain(measured: Measured, seeds: int) -> Effects:
     for team, runs in measured.items():
         yield difference(
-            f"{team}: gain as a share of the best return", runs["graph"]["ends"], runs["none"]["ends"], ">"
+            f"{team}: gain as a fraction of the best return", runs["graph"]["ends"], runs["none"]["ends"], ">"
         )
 
 
@@ -222,8 +222,8 @@ def _draw_training(measured: Measured, *axes: Any) -> None:
 
 LEARNT = Claim(
     name="ends-independent",
-    statement="PPO with a learnt graph and annealing solves the coordination game of two agents from samples, and ends "
-    "without edges. (This does not say that the graph was needed.)",
+    statement="PPO with a learned graph and annealing solves the coordination game of two agents from samples, and "
+    "ends without edges. (This does not say that the graph was needed.)",
     refuted_by="a median total reward below 43 in 20 steps, or a run that still uses more than 1% of the edges.",
     kind="bound",
     source="the practical method with annealing",

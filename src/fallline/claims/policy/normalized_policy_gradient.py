@@ -95,8 +95,9 @@ def _within_the_bounds(measured: Measured, seeds: int) -> Effects:
 
 RATES = Claim(
     name="rates",
-    statement="With noisy gradients and Hessian products of the gradient-dominated function Σ x² + 3 sin² x in ten "
-    "dimensions, the error of N-HARPG falls faster than that of N-PG-IGT, and that faster than normalized momentum's.",
+    statement="With noisy gradients and Hessian–vector products of the gradient-dominated function Σ x² + 3 sin² x in "
+    "ten dimensions, the error of N-HARPG falls faster than that of N-PG-IGT, and that faster than normalized "
+    "momentum's.",
     refuted_by="another order after 64,000 steps, a factor below 5 between momentum and N-PG-IGT, or other slopes.",
     kind="rate",
     source="the convergence theorems: the direction's error falls like t^−1/2, t^−2/5 and t^−1/3, and near this "
@@ -107,11 +108,11 @@ RATES = Claim(
     measure=_rates,
     method={"ahead": "n-pg-igt"},
     control={"ahead": "momentum"},
-    differs="momentum without the look-ahead in the place of N-PG-IGT",
+    differs="momentum without the look-ahead instead of N-PG-IGT",
     judge=_are_ordered,
     draw=_draw_rates,
-    finding="The order holds, and both slopes are steeper than the theorems ask. That of N-HARPG, −0.90, misses our "
-    "baseline of −1.08 ± 0.15.",
+    finding="The order holds, and both slopes are steeper than the theorems require. That of N-HARPG, −0.90, misses "
+    "our baseline of −1.08 ± 0.15.",
     effects=_within_the_bounds,
 )
 

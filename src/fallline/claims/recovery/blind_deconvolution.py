@@ -95,7 +95,7 @@ def _draw_growth(measured: Measured, axis: Any) -> None:
 DIMENSION_FREE = Claim(
     name="dimension-free",
     statement="With ten times as many data as taps and a constant step size, gradient descent without a regularizer "
-    "finds filter and signal to machine precision, in as many steps for 100 coordinates as for 50.",
+    "finds filter and signal to machine precision, in as many steps for 100 variables as for 50.",
     refuted_by="a relative error above 1e-10 after 300 steps, or medians of the steps more than a quarter apart.",
     kind="exact recovery",
     source="Ma, Wang, Chi and Chen, Theorem 3 and its simulation: Gaussian codes, m = 10 K, K = N, η = 0.5",
@@ -106,7 +106,7 @@ DIMENSION_FREE = Claim(
     measure=_growth,
     method={"kind": _random},
     control={"kind": _one_frequency},
-    differs="all energy of the filter is in one frequency: it is not incoherent, as the theorem asks",
+    differs="all energy of the filter is in one frequency: it is not incoherent, as the theorem requires",
     judge=_judge_growth,
     draw=_draw_growth,
 )

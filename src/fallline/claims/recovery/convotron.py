@@ -80,7 +80,7 @@ def _reached(measured: Measured) -> list[Check]:
             Check(f"{name}: largest error after {STEPS} steps", worst[name], "<=", SETTINGS[name][3])
             for name in measured
         ),
-        Check("largest error of the smaller steps, beside 1 at the start", float(np.max(ends)), "<=", 0.9),
+        Check("largest error of the smaller steps, from 1 at the start", float(np.max(ends)), "<=", 0.9),
     ]
 
 
@@ -92,7 +92,7 @@ OVERLAPPING = Claim(
     "above 0.9 at a smaller one.",
     kind="exact recovery",
     source="Theorem 1 and the comparison with SGD",
-    tolerance="Regression baselines. 0.9: every step size must have moved towards the filter.",
+    tolerance="Regression baselines. 0.9: every step size must have moved toward the filter.",
     seeds={Scale.SMOKE: 3, Scale.SMALL: 10, Scale.FULL: 100},
     build=_layers,
     measure=_errors,
@@ -139,8 +139,8 @@ PHOTOGRAPH = Claim(
     "explain the outputs.",
     refuted_by="a relative misfit above 1%.",
     kind="exact recovery",
-    source="beyond the paper, whose theorem asks for symmetric inputs only; scikit-learn's photograph of a temple",
-    tolerance="1%: neighbouring pixels are nearly equal, so that P is nearly singular and fine detail of the "
+    source="beyond the paper, whose theorem requires symmetric inputs only; scikit-learn's photograph of a temple",
+    tolerance="1%: neighboring pixels are nearly equal, so that P is nearly singular and fine detail of the "
     "filter comes late; the outputs hardly depend on it.",
     build=_photograph,
     measure=_fitted,
@@ -148,8 +148,8 @@ PHOTOGRAPH = Claim(
     control={"steps": 1},
     differs="one step",
     judge=lambda measured: [Check("relative misfit", measured["misfit"], "<=", 0.01)],
-    finding="After 2,000 steps the misfit is 4.4%. Neighbouring pixels are so alike that the steps, whose size the "
-    "largest eigenvalue of P sets, hardly move the filter's fine detail; more steps go on from there.",
+    finding="After 2,000 steps the misfit is 4.4%. Neighboring pixels are so alike that the steps, whose size the "
+    "largest eigenvalue of P sets, hardly move the filter's fine detail; more steps would reduce it.",
 )
 
 CLAIMS = (OVERLAPPING, PHOTOGRAPH)

@@ -84,7 +84,7 @@ def _recovered(track: Track, drawn: Mapping[float, Any], refined: bool) -> Measu
 
 def _is_exact(measured: Measured) -> Checks:
     rate = {times: float(np.mean(np.equal(found["end"], 0))) for times, found in measured.items()}
-    yield Check("share of exact answers at 1.5 times the limit", rate[f"{HIGH}"], ">=", 0.9)
+    yield Check("fraction of exact answers at 1.5 times the limit", rate[f"{HIGH}"], ">=", 0.9)
     yield Check("the same at 0.6 times the limit", rate[f"{LOW}"], "<=", 0)
 
 
@@ -103,7 +103,7 @@ def _draw_exact(measured: Measured, axis: Any) -> None:
 
 EXACT = Claim(
     name="exact-recovery",
-    statement="200 items with 10 labels are aligned exactly if 15 % of the differences are right and the others are "
+    statement="200 items with 10 labels are aligned exactly if 15 % of the differences are correct and the others are "
     "random: 1.5 times the limit below which no method can.",
     refuted_by="fewer than 9 of 10 exact answers at 1.5 times the limit.",
     kind="exact recovery",
@@ -125,7 +125,7 @@ EXACT = Claim(
 
 def _fewer_wrong(measured: Measured, seeds: int) -> Effects:
     found = measured[f"{MIDDLE}"]
-    yield difference("share of wrong labels minus that of the spectral start", found["end"], found["start"], "<")
+    yield difference("fraction of wrong labels minus that of the spectral start", found["end"], found["start"], "<")
 
 
 REFINED = Claim(
@@ -189,12 +189,13 @@ def _follows_the_limit(measured: Measured) -> Checks:
 
 PHASES = Claim(
     name="information-limit",
-    statement="How many right differences are needed follows the limit 2 √(log n / (mnp)), whatever the number m of "
-    "labels and the share p of known pairs: the method fails at 0.6 times the limit and succeeds at twice the limit.",
+    statement="How many correct differences are needed follows the limit 2 √(log n / (mnp)), whatever the number m of "
+    "labels and the fraction p of known pairs: the method fails at 0.6 times the limit and succeeds at twice the "
+    "limit.",
     refuted_by="an exact answer at 0.6 times the limit, or fewer than 9 of 10 at twice the limit, for any m and p.",
     kind="exact recovery",
     source="Chen and Candès (2018), Theorems 1 and 2, and the figure of success rates",
-    tolerance="Regression baselines. One start, as in the paper.",
+    tolerance="Regression baselines. One initialization, as in the paper.",
     seeds={Scale.SMOKE: 10, Scale.SMALL: 10, Scale.FULL: 100},
     build=_grid,
     measure=_success,

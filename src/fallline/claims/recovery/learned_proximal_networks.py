@@ -119,9 +119,9 @@ SCORED = Claim(
     measure=_scored,
     method={"averaged": False},
     control={"averaged": True},
-    differs="averages of two digits in the place of noisy ones, which the paper's network scores worse too",
+    differs="averages of two digits instead of noisy ones, which the paper's network scores worse too",
     judge=lambda measured: [
-        Check(f"share of digits that noise of {level} makes worse", float(np.mean(np.array(rises) > 0)), ">=", 1.0)
+        Check(f"fraction of digits that noise of {level} makes worse", float(np.mean(np.array(rises) > 0)), ">=", 1.0)
         for level, rises in measured["rises"].items()
         if float(level) >= 0.1
     ],

@@ -184,7 +184,7 @@ LEAST_SQUARES = Claim(
     measure=_sweeps,
     method={"method": "alternating_least_squares"},
     control={"method": "gradient"},
-    differs="a gradient step (η = 0.5) in the place of each sweep",
+    differs="a gradient step (η = 0.5) instead of each sweep",
     judge=lambda measured: [
         Check("relative error after 40 sweeps, largest over the seeds", max(measured["error"]), "<=", 1e-10)
     ],

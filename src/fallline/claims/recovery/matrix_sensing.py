@@ -133,7 +133,7 @@ def _recovered(track: Track, matrices: Matrices, ratios: tuple[int, ...], instea
 def _all_recovered(measured: Measured) -> Checks:
     shares = {cell: found["hits"] / found["seeds"] for cell, found in measured.items()}
     for cell, share in shares.items():
-        yield Check(f"{cell}: share recovered", share, ">=", 1.0 if cell.startswith(f"m = {AMPLE}") else 0.9)
+        yield Check(f"{cell}: fraction recovered", share, ">=", 1.0 if cell.startswith(f"m = {AMPLE}") else 0.9)
 
 
 def _draw_errors(measured: Measured, axis: Any) -> None:

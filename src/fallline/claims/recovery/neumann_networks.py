@@ -53,7 +53,7 @@ IDENTITY = Claim(
     refuted_by="an entry of the error that differs from that by more than 1e-10.",
     kind="bound",
     source="the theorem on unions of subspaces, for one of them",
-    tolerance="1e-10: an identity, up to rounding in 64 bits.",
+    tolerance="1e-10: an identity, up to rounding in float64.",
     seeds={Scale.SMOKE: 3, Scale.SMALL: 10, Scale.FULL: 100},
     build=_subspace,
     measure=_off,
@@ -140,12 +140,12 @@ def _show(measured: Measured, axis: Any) -> None:
 
 DIGITS = Claim(
     name="digits",
-    statement="Digits of 8 × 8 pixels are reconstructed better than by the best linear method, from 16 random sums of "
-    "their pixels and from the border around a missing center.",
+    statement="Digits of 8 × 8 pixels are reconstructed better than by the best linear method, from 16 random linear "
+    "measurements of their pixels and from the border around a missing center.",
     refuted_by="less than 2 dB above the Wiener filter on digits that training did not see, or 0.1 dB below the same "
     "network applied once.",
     kind="comparison",
-    source="the table of experiments; scikit-learn's digits in the place of CIFAR-10",
+    source="the table of experiments; scikit-learn's digits instead of CIFAR-10",
     tolerance="Regression baselines.",
     build=_digits,
     measure=_gains,
@@ -182,7 +182,7 @@ DESCENT = Claim(
     differs="no training, which leaves R = 0, and the two the same",
     judge=_ahead,
     precision=32,
-    finding="Gradient descent is 0.3 dB ahead from 16 random sums, and 0.1 dB with the center missing.",
+    finding="Gradient descent is 0.3 dB ahead from 16 random measurements, and 0.1 dB with the center missing.",
 )
 
 CLAIMS = (IDENTITY, DIGITS, DESCENT)

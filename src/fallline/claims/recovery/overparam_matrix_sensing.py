@@ -258,7 +258,8 @@ def _changing(scale: Scale, seeds: int) -> Built:
 CHANGE = Claim(
     name="one-step-change",
     statement="With two factors of unlike size gradient descent is linear, at a rate that falls with the square of the "
-    "start's size α; after one change of the factors, which leaves their product, the rate is that of β, whatever α.",
+    "initialization's scale α; after one change of the factors, which leaves their product, the rate is that of β, "
+    "whatever α.",
     refuted_by="rates at α = .25 and .1 whose ratio is off 2.5² by 30%; rates after the change that differ by more "
     "than 35% between α = .5 and .1, or are less than ten times that at α = .1 without it; a product that moved.",
     kind="rate",

@@ -107,8 +107,8 @@ def _enough(measured: Measured) -> Checks:
     spectral, _, orthogonal, optimal = (cell[most]["start"] for cell in cells.values())
     least = min(cell[most]["rate"] for cell in cells.values())
     for name, run in RUNS.items():
-        yield Check(f"m = 2.5 n: share found by {name}", cells[name][few]["rate"], *run[3])
-    yield Check("m = 6 n: share found, the least of the methods", least, ">=", 0.95)
+        yield Check(f"m = 2.5 n: fraction found by {name}", cells[name][few]["rate"], *run[3])
+    yield Check("m = 6 n: fraction found, the least of the methods", least, ">=", 0.95)
     yield Check("error of the optimal start over the orthogonality-promoting one", optimal / orthogonal, "<=", 1)
     yield Check("error of the orthogonality-promoting start over the spectral one", orthogonal / spectral, "<=", 1)
 
@@ -125,7 +125,8 @@ MEASUREMENTS = Claim(
     statement="Truncated amplitude flow finds real signals from about 2n to 3n Gaussian measurements, fewer than "
     "truncated Wirtinger flow and Wirtinger flow need; the optimal start is nearer than the orthogonality-promoting "
     "one, and that nearer than the spectral one.",
-    refuted_by="at m = 2.5 n a share beyond the method's bound, at m = 6 n one below 95%; starts in another order.",
+    refuted_by="at m = 2.5 n a fraction beyond the method's bound, at m = 6 n one below 95%; initializations in "
+    "another order.",
     kind="comparison",
     source="Wang, Giannakis and Eldar (2016), success rates over m/n; Chi, Lu and Chen (2019), starts",
     tolerance="Regression baselines. A success is an error of at most 1e-5 within 600 steps, 1500 of Wirtinger flow.",
@@ -202,16 +203,17 @@ PHOTOGRAPH = Claim(
     name="coded-diffraction",
     statement="Truncated Wirtinger flow finds a photograph from the magnitudes of 12 coded diffraction patterns: an "
     "error of about a half after the truncated start, of rounding's order a hundred steps later; without truncation "
-    "the start can be of no use.",
-    refuted_by="for a draw, an error of the start outside 0.40 to 0.55 or of the end above 1e-7; no use of truncation.",
+    "the initialization can be of no use.",
+    refuted_by="for a draw, an error of the initialization outside 0.40 to 0.55 or of the end above 1e-7; no use of "
+    "truncation.",
     kind="exact recovery",
     source="Chen and Candès (2015), the experiment on coded diffraction; their figures are recalled: 0.4773 after the "
     "start, 2e-5 after 50 steps on a larger photograph. Here it is the middle of scikit-learn's, of a temple",
     tolerance="Regression baselines. The eigenvalue of the signal is 2 mean(y), that of the largest measurement about "
     "(1 + ln(m)/L) mean(y): they are equal at m = e^L = 163,000, a little below the m = 197,000 here, and which is "
-    "larger depends on the masks; so the start without truncation is judged by the worst of the draws, and on smaller "
-    "images not at all. That was settled after three other draws, whose starts without truncation were off by 0.50, "
-    "1.18 and 0.54.",
+    "larger depends on the masks; so the initialization without truncation is judged by the worst of the draws, and on "
+    "smaller images not at all. That was settled after three other draws, whose initializations without truncation "
+    "were off by 0.50, 1.18 and 0.54.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 1},
     build=_photograph,
     measure=_photographed,

@@ -82,11 +82,13 @@ def _ends(track: Track, drawn: Mapping[Any, Any], **how: Any) -> Measured:
 def _is_global(measured: Measured) -> Checks:
     within = [measured[f"{level}"] for level in PROVABLE]
     best = float(np.mean([found["best"] for found in within]))
-    yield Check("share of runs with λ_min(S) above −1e-8 n", best, ">=", 1)
+    yield Check("fraction of runs with λ_min(S) above −1e-8 n", best, ">=", 1)
     yield Check("distance of the two ends over √n, largest", max(max(found["apart"]) for found in within), "<=", 1e-6)
-    yield Check("share of these runs called converged", float(np.mean([found["proved"] for found in within])), ">=", 1)
+    yield Check(
+        "fraction of these runs called converged", float(np.mean([found["proved"] for found in within])), ">=", 1
+    )
     beyond = float(np.mean(measured[f"{BEYOND}"]["proved"]))
-    yield Check(f"share called converged at σ = {BEYOND} √n", beyond, "<=", 0)
+    yield Check(f"fraction called converged at σ = {BEYOND} √n", beyond, "<=", 0)
 
 
 def _draw_gaps(measured: Measured, axis: Any) -> None:
@@ -108,7 +110,7 @@ GLOBAL_MAXIMUM = Claim(
     build=lambda scale, seeds: _instances(scale, seeds, (*PROVABLE, BEYOND)),
     measure=_ends,
     control={"steps": 1},
-    differs="one step in the place of the run",
+    differs="one step instead of the run",
     judge=_is_global,
     draw=_draw_gaps,
 )
@@ -153,7 +155,7 @@ NEARER = Claim(
     ),
     measure=_correlations,
     control={"x0": "random", "steps": 1},
-    differs="one step from a random start in the place of the run",
+    differs="one step from a random start instead of the run",
     judge=_is_nearer,
     draw=_draw_correlations,
 )

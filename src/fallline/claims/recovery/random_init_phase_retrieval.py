@@ -109,7 +109,7 @@ def _slower_than_root(measured: Measured, seeds: int) -> Effects:
     runs = [(int(n), a, b) for n in first for a, b in zip(first[n], second[n], strict=True)]
     arrived = [(n, a + b) for n, a, b in runs if b is not None]
     within = binomial_interval(len(arrived), len(runs))
-    yield Effect("share of the runs that arrive", len(arrived) / len(runs), ">", 0.5, within)
+    yield Effect("fraction of the runs that arrive", len(arrived) / len(runs), ">", 0.5, within)
     if len(arrived) > 2 and len({n for n, _ in arrived}) > 1:
         line = fit_line(*np.log(arrived).T)
         yield Effect("exponent of the steps in n", line.slope, "<", 0.5, interval(line.slope, line.slope_error))
@@ -194,7 +194,7 @@ EVOLUTION = Claim(
     source="the approximate state evolution",
     tolerance="Regression baselines. The theorem bounds the perturbations by O(1/log n) for m of order n log¹³ n, "
     "without constants. At m = 10n the deviation is about 34% at t = 15, so that longer tracking is not claimed. α_t "
-    "is not judged: its start is random and small, and it deviates by a factor of 8 in unlucky runs.",
+    "is not judged: its initial value is random and small, and it deviates by a factor of 8 in unlucky runs.",
     seeds={Scale.SMOKE: 8, Scale.SMALL: 20, Scale.FULL: 200},
     build=_tracked,
     measure=_evolutions,

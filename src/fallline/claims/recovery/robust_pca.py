@@ -68,7 +68,7 @@ def _generated(scale: Scale, seeds: int) -> Built:
             matrices.append((u @ v.T, u @ v.T + errors * values, alpha))
             shares.append(_largest_share(errors) - alpha)
     return {"matrices": matrices}, [
-        Check("largest share of errors in a row or column, above α", max(shares), "<=", 1e-12)
+        Check("largest fraction of errors in a row or column, above α", max(shares), "<=", 1e-12)
     ]
 
 
@@ -124,7 +124,9 @@ def _salted(scale: Scale, seeds: int) -> Built:
     clean = indian_pines()[40 : 40 + side, 40 : 40 + side].reshape(side * side, -1)
     errors = _regular(rng, *clean.shape, SALT_SHARE)
     return {"clean": clean, "salted": clean + errors * rng.choice([-SALT, SALT], clean.shape)}, [
-        Check("largest share of errors in a row or column, above α", _largest_share(errors) - SALT_SHARE, "<=", 1e-12),
+        Check(
+            "largest fraction of errors in a row or column, above α", _largest_share(errors) - SALT_SHARE, "<=", 1e-12
+        ),
         Check("the best error at rank 3", _error(_pca(clean), clean), "<=", 0.05),
     ]
 

@@ -1,4 +1,4 @@
-"""The sub-gradient method with a small start: outliers, the rank, the size of the start, and Gaussian noise."""
+"""The subgradient method: outliers, the rank, the scale of the initialization, and Gaussian noise."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ __all__ = ["CLAIMS"]
 
 ALPHA = 1e-4
 SHARES = (0.0, 0.1, 0.3)
-DECAYS = {1e-1: 0.985, 1e-2: 0.9867, 1e-3: 0.9884, 1e-4: 0.9901, 1e-5: 0.9918}  # by the size of the start
+DECAYS = {1e-1: 0.985, 1e-2: 0.9867, 1e-3: 0.9884, 1e-4: 0.9901, 1e-5: 0.9918}  # by the scale of the initialization
 
 
 def _measured(scale: Scale, seed: int, m: int) -> tuple[np.random.Generator, Operator, Any, Any, tuple[int, ...]]:
@@ -136,19 +136,20 @@ def _below_least_squares(measured: Measured, seeds: int) -> Effects:
 OUTLIERS = Claim(
     name="outliers",
     statement="With gross outliers on 10 % and 30 % of the measurements and from a small start, the error does not "
-    "depend on how much too large the rank is, falls with the size of the start, and is nothing beside that of least "
-    "squares.",
+    "depend on how much too large the rank is, falls with the scale of the initialization, and is negligible compared "
+    "with that of least squares.",
     refuted_by="errors at r' = 10 and r' = d that differ by more than 1 %; a median error that falls by less than 10 "
     "times from α = 1e-2 to 1e-4; one above 1e-3, or above a thousandth of that of least squares, at 30 %.",
     kind="comparison",
-    source="the theorems on outliers, and the experiments on over-parameterization and on the size of the start",
+    source="the theorems on outliers, and the experiments on over-parameterization and on the scale of the "
+    "initialization",
     tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 2},
     build=_with_outliers,
     measure=_errors,
     method={"method": _subgradient},
     control={"method": _least_squares},
-    differs="the squared loss in the place of the absolute one, from the same start",
+    differs="the squared loss instead of the absolute one, from the same initial point",
     judge=_robust,
     draw=_draw_errors,
     panels=2,
@@ -172,7 +173,7 @@ def _with_noise(scale: Scale, seeds: int) -> Built:
 
 
 def _from(track: Track, runs: Any, alpha: float) -> Measured:
-    """Errors and misfits without a bound on the rank: from a start of size α, and from a large one."""
+    """Errors and misfits without a bound on the rank: from an initialization of scale α, and from a large one."""
     names = ("error", "misfit", "error from a large start", "misfit from a large start", "misfit of the signal")
     measured: dict[str, Any] = {name: [] for name in names}
     for op, clean, noisy, truth, d in track(runs, "seeds"):
@@ -219,7 +220,7 @@ NOISE = Claim(
     measure=_from,
     method={"alpha": ALPHA},
     control={"alpha": 1.0},
-    differs="a start of size α = 1",
+    differs="an initialization of scale α = 1",
     judge=_not_fitted,
     draw=_draw_noise,
     effects=_nearer,

@@ -104,7 +104,7 @@ def _lower_scores(measured: Measured, seeds: int) -> Effects:
     yield difference("loss minus that of the true order", measured["TOPO"], 0.0, "<", 1e-3)
     wins = int(np.sum(np.less(measured["TOPO"], measured["NOTEARS"])))  # a sign test: the gains are very skewed
     yield Effect(
-        "share of graphs with a lower loss than NOTEARS", wins / seeds, ">", 0.5, binomial_interval(wins, seeds)
+        "fraction of graphs with a lower loss than NOTEARS", wins / seeds, ">", 0.5, binomial_interval(wins, seeds)
     )
 
 

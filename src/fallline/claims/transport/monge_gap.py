@@ -68,8 +68,8 @@ def _draw(measured: Measured, axes: Any) -> None:
 
 GAUSSIANS = Claim(
     name="gaussian-pair",
-    statement="With the Monge gap in the loss a network learns the best map between two normal laws; without it, "
-    "another one that fits as well.",
+    statement="With the Monge gap in the loss a network learns the best map between two normal distributions; without "
+    "it, another one that fits as well.",
     refuted_by="an error above 5% of the variance, or less than 20 times below that without the gap.",
     kind="comparison",
     source="the experiments on synthetic data",

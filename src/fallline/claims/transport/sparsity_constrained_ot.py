@@ -100,8 +100,8 @@ def _draw_tight(measured: Measured, axes: Any) -> None:
 
 TIGHT = Claim(
     name="the-plan-of-the-dual",
-    statement="Without ties between scores, the plan that belongs to the dual solution has its sums, so that it is the "
-    "best of all with k entries.",
+    statement="Without ties between scores, the plan that belongs to the dual solution meets the marginals, so that it "
+    "is the best of all with k entries.",
     refuted_by="a marginal error of that plan above 1e-4, between clouds of points in general position.",
     kind="exact recovery",
     source="the proposition on when the relaxation is tight",
@@ -113,9 +113,9 @@ TIGHT = Claim(
     differs="quadratic transport, without a limit on the entries",
     judge=_judge_tight,
     draw=_draw_tight,
-    finding="With k = 2, 3 and 5 the plan of the dual misses the sums by 11%, 7% and 1% of the mass: scores are "
-    "tied at its maximum, and the relaxation is not tight. With k = 1, 10 and 50 it has its sums. When "
-    "the columns choose again in turn, all plans have them, at values at most 0.3% above the bound.",
+    finding="With k = 2, 3 and 5 the plan of the dual misses the marginals by 11%, 7% and 1% of the mass: scores are "
+    "tied at its maximum, and the relaxation is not tight. With k = 1, 10 and 50 it meets them. When "
+    "the columns choose again in turn, all plans meet them, at values at most 0.3% above the bound.",
 )
 
 
@@ -147,7 +147,7 @@ def _route(track: Track, scores: Any, best: float, transported: bool) -> Measure
 
 def _judge_route(measured: Measured) -> Checks:
     yield Check("tokens without an expert", measured["without"], "<=", 0)
-    yield Check("affinity, as a share of exact transport's", measured["affinity"], ">=", 0.98)
+    yield Check("affinity, as a fraction of exact transport's", measured["affinity"], ">=", 0.98)
 
 
 def _draw_route(measured: Measured, axes: Any) -> None:
