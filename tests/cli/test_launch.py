@@ -8,12 +8,14 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from fallline import read_checkpoint
 from fallline.cli import main
 from fallline.cli.activity import _from_proc, _from_ps
+from fallline.cli.launching import _Launch
 
 SCRIPTS = Path(__file__).resolve().parent.parent / "distributed" / "scripts"
 COMMAND = [sys.executable, "-c", "import sys; from fallline.cli import main; sys.exit(main())"]
@@ -50,6 +52,19 @@ def running(number):
         return Path(f"/proc/{number}/stat").read_text().split(")")[1].split()[0] not in "ZX"
     except (FileNotFoundError, ProcessLookupError):
         return False
+
+
+def test_a_process_that_waits_for_a_stopped_one_is_not_blamed(tmp_path):
+    """It may have been idle a little longer than the other has been stopped."""
+    for rank in (0, 1):
+        (tmp_path / f"{rank}.joined").touch()
+    times = SimpleNamespace(update=lambda _: None, idle=[3.0, 2.5], stopped=[0.0, 2.5])
+    state = {"idle_times": times, "folder": tmp_path, "ends": {}, "answers": {0}}
+    processes = SimpleNamespace(living=lambda: {0, 1}, ask=lambda: None, place=lambda *_: "", **state)
+    watch = _Launch(processes, 2, tmp_path / "script.py", True, 3.0, None)
+    assert watch._standstill() is None
+    times.stopped[1] = 3.0
+    assert watch._standstill().message.startswith("process 1 of 2 is frozen")
 
 
 @pytest.mark.slow

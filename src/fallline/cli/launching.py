@@ -153,6 +153,8 @@ class _Launch:
         for rank in living:
             if idle_times.stopped[rank] >= self.heartbeat:
                 return self._trouble(rank, f"{frozen}, stopped by a signal")
+        if any(idle_times.stopped[rank] for rank in living):  # the others may be idle because of it
+            return None
         joined = {rank for rank in range(self.count) if (processes.folder / f"{rank}.joined").exists()}
         for rank, end in processes.ends.items():
             if not end.code and joined and rank not in joined:
