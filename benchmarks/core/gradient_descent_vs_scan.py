@@ -18,7 +18,7 @@ import optax
 
 import fallline as fl
 from benchmarks.timing import interleaved, profile, report
-from fallline.core.loop import Run
+from fallline.core.execution import Run
 from fallline.core.setup import prepare
 
 

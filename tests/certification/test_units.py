@@ -40,6 +40,13 @@ def test_a_slope_is_not_hidden_by_the_other_variables(x32, kind, index):
 
 
 @pytest.mark.slow
+def test_negative_curvature_along_a_flat_direction_is_not_taken_for_a_slope(x64):
+    rng = np.random.default_rng([2027, list(KINDS).index("saddle")])
+    fn, x, data = [generate(rng, "saddle", np.float64) for _ in range(196)][-1]
+    assert fl.certify(fn, x, args=(data,)).verdict is Verdict.STRICT_SADDLE
+
+
+@pytest.mark.slow
 def test_a_side_minimum_over_unix_time_is_not_called_global(x64):
     def model(p, t):
         return p[0] + p[1] * t + p[2] * jnp.sin(p[3] * (t - t[0]))

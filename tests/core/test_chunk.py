@@ -11,7 +11,7 @@ import pytest
 
 import fallline as fl
 from conformance import checks
-from fallline.core import chunk, loop, pacing
+from fallline.core import chunk, execution, pacing
 from fallline.core.status import OWN_TEST, Ending
 
 pytestmark = pytest.mark.optimized
@@ -228,7 +228,7 @@ def compiled(problem, x0, solver, **options):
         return chunk.compiled_advance(*args, **static)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(loop, "advance_program", lambda plan: advance)
+        patch.setattr(execution, "advance_program", lambda plan: advance)
         fl.minimize(problem, x0, solver, steps=2, stop=None, **options)
     return found[0]
 

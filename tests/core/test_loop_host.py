@@ -15,7 +15,7 @@ import optax
 import pytest
 
 import fallline as fl
-from fallline.core import loop, pacing
+from fallline.core import execution, loop, pacing
 from fallline.core.progress import Bar, _warn_uninterruptible, interruptible
 
 START = np.array([0.3, -1.7, 2.0], np.float32)
@@ -50,7 +50,7 @@ class Clock:
         self.now, self.pace = 0.0, 1e-3
         self.seconds = 0.0  # of compiling
         self.lengths: list[int] = []
-        starts, programs = loop.compiled_start, loop.advance_program
+        starts, programs = execution.compiled_start, execution.advance_program
 
         def start(*args, **options):
             self.now += self.pace
@@ -66,11 +66,11 @@ class Clock:
 
             return advance
 
-        for module in (loop, pacing, sys.modules[fl.minimize.__module__]):
+        for module in (execution, loop, pacing, sys.modules[fl.minimize.__module__]):
             monkeypatch.setattr(module, "time", self)
-        monkeypatch.setattr(loop, "compile_clock", self)
-        monkeypatch.setattr(loop, "compiled_start", start)
-        monkeypatch.setattr(loop, "advance_program", timed)
+        monkeypatch.setattr(execution, "compile_clock", self)
+        monkeypatch.setattr(execution, "compiled_start", start)
+        monkeypatch.setattr(execution, "advance_program", timed)
 
     def in_parallel(self):
         return contextlib.nullcontext()
@@ -119,7 +119,7 @@ def test_the_length_of_chunks_changes_no_bit(name, monkeypatch):
 def lengths(monkeypatch):
     """The steps at which the chunks of a run ended."""
     ends = []
-    program = loop.advance_program
+    program = execution.advance_program
 
     def watched(plan):
         def advance(*args, **options):
@@ -129,7 +129,7 @@ def lengths(monkeypatch):
 
         return advance
 
-    monkeypatch.setattr(loop, "advance_program", watched)
+    monkeypatch.setattr(execution, "advance_program", watched)
     return ends
 
 
@@ -164,7 +164,7 @@ def test_chunks_take_their_time(clock):
 def test_divergence_in_a_run_of_many_chunks(name, snapshots, every, lengths, monkeypatch):
     """The steps since the last snapshot are taken again: bit for bit the run that ended a step before."""
     monkeypatch.setattr(pacing, "CHUNK_SECONDS", 0.0)
-    monkeypatch.setattr(loop, "_SNAPSHOT_SECONDS", snapshots)
+    monkeypatch.setattr(execution, "_SNAPSHOT_SECONDS", snapshots)
     monkeypatch.setattr(pacing, "ROWS", 16)
     problem, x0, solver = cliff, np.zeros(2, np.float32), sgd(1.0)
     options: dict = {"every": every, "args": (np.float32(200.5),)}
@@ -191,13 +191,13 @@ def test_divergence_in_a_run_of_many_chunks(name, snapshots, every, lengths, mon
 @pytest.mark.slow
 def test_a_time_limit_does_not_end_the_way_back(clock, monkeypatch):
     """The limit passes after the divergence, while the last steps are taken again."""
-    back = loop.Run._before_loss
+    back = execution.Run._before_loss
 
     def late(*args):
         clock.now += 1000.0
         return back(*args)
 
-    monkeypatch.setattr(loop.Run, "_before_loss", late)
+    monkeypatch.setattr(execution.Run, "_before_loss", late)
     stop = fl.time_limit(500.0)
     solution = fl.minimize(cliff, np.zeros(2, np.float32), sgd(1.0), args=(np.float32(30.5),), stop=stop)
     assert str(solution.status) == "diverged at step 31"

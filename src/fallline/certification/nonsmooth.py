@@ -9,6 +9,7 @@ import numpy as np
 
 from ..core.calls import Calls
 from ..core.certificate import Verdict
+from ..core.errors import first_names
 from ..parts.kinks import Kinks, nearest_kinks
 from .curvature import saddle
 from .examination import ORDINARY, Examination, Finding
@@ -142,7 +143,7 @@ def free_directions(at: Examination, hessian: np.ndarray) -> np.ndarray:
     normals = np.zeros((1, at.n)) if at.conditions is None else at.conditions.normals
     unused = ~(hessian.any(axis=0) | normals.any(axis=0) | (np.asarray(at.gradient) != 0))
     if at.subject.has_names and (names := inactive_coordinates(at.point, unused)):
-        at.where += f"; units are inactive, so that {_several(names)} have no effect here"
+        at.where += f"; units are inactive, so that {first_names(names, 4)} have no effect here"
     scalings = unit_scalings(at.objective, at.point, at.random) * ~unused
     remaining = np.linalg.norm(scalings, axis=1) > _DEPENDENT**0.5 * at.radius
     return np.concatenate([np.eye(len(unused))[unused], scalings[remaining]])
@@ -177,7 +178,7 @@ def units_asleep(at: Examination) -> Finding | None:
     zero = np.abs(at.flat) <= _DEPENDENT * at.radius
     lower, used = revived(at.objective, at.point, at.value, np.flatnonzero(zero), at.radius, at.random)
     at.calls += used
-    names = _several(inactive_coordinates(at.point, zero))
+    names = first_names(inactive_coordinates(at.point, zero), 4)
     if lower is not None:
         curvature = -2 * lower.decrease / lower.step**2
         verdict, reason, _ = saddle(at, lower.direction, curvature)
@@ -187,11 +188,6 @@ def units_asleep(at: Examination) -> Finding | None:
         "weights for them that lower the value, which proves nothing: remove these units to certify the rest"
     )
     return Finding(Verdict.INCONCLUSIVE, reason)
-
-
-def _several(names: list[str]) -> str:
-    """The first names, and how many more there are."""
-    return ", ".join(names[:4]) + (f" and {len(names) - 4} more" if len(names) > 4 else "")
 
 
 def _words(kinks: Kinks) -> str:

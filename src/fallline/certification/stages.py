@@ -8,7 +8,7 @@ import numpy as np
 from ..core.certificate import Verdict
 from ..core.errors import InputError
 from ..parts.kinks import Kinks
-from ..parts.linalg import orthonormal_rows
+from ..parts.linalg import orthonormal_rows, row_basis
 from . import nonsmooth
 from .curvature import claimed, minimum, saddle
 from .derivative_check import disagreement
@@ -173,8 +173,4 @@ def _tangent_basis(at: Examination) -> np.ndarray:
 
 def _basis_of(rows: list[np.ndarray]) -> np.ndarray:
     """Orthonormal rows that span all given ones."""
-    stacked = np.concatenate([np.asarray(part, np.float64) for part in rows])
-    lengths = np.linalg.norm(stacked, axis=1)
-    unit = stacked[lengths > 0] / lengths[lengths > 0][:, None]
-    _, sizes, basis = np.linalg.svd(unit, full_matrices=False)
-    return basis[sizes > _DEPENDENT * np.max(sizes, initial=0)]
+    return row_basis(np.concatenate([np.asarray(part, np.float64) for part in rows]), _DEPENDENT)

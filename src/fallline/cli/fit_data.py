@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import NamedTuple
 
-import jax
 import numpy as np
 
 from ..core.errors import InputError
 from ..data.dates import UNITS, Dates, in_words
 from ..data.reading import Reading
 from ..data.table import Table
+from ..fitting.data_sets import slopes_of
 from ..fitting.equation import parse_equation
 from ..fitting.formula import ARGUMENT, Formula, Tree
 
@@ -126,7 +126,7 @@ def _propagated(
     if sigma in (name, *model.names):
         got = f"{sigma} for {left.text!r}, a column that the formula also uses"
         raise InputError("--sigma", got, f"a column of its own with the standard errors of {name}")
-    errors = np.abs(np.asarray(jax.jvp(lambda column: left({name: column}), (values[name],), (values[sigma],))[1]))
+    errors = np.abs(slopes_of(left, values[name])) * values[sigma]
     if not (usable := np.isfinite(errors) & (errors > 0)).all():
         got = f"{sigma} for {left.text!r}, whose derivative is 0 or not finite in line {lines[np.argmin(usable)]}"
         raise InputError("--sigma", got, f"a left side that can carry the standard errors, such as {name} alone")

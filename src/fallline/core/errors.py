@@ -32,11 +32,12 @@ __all__ = [
     "check_nonnegative",
     "check_positive",
     "check_rate",
+    "first_names",
     "guard",
     "in_one_line",
     "is_inside_jit",
-    "is_transformed",
     "is_traced",
+    "is_transformed",
     "warn",
 ]
 
@@ -195,3 +196,8 @@ def warn(message: str) -> None:
     while frame is not None and frame.f_globals.get("__name__", "").startswith(("fallline.", "equinox.", "jax.")):
         frame, level = frame.f_back, level + 1
     warnings.warn(message, stacklevel=level + 1)
+
+
+def first_names(names: Sequence[str], most: int) -> str:
+    """The first names with commas between them, and how many more there are."""
+    return ", ".join(names[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")

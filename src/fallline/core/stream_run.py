@@ -18,7 +18,7 @@ from .binding import bind
 from .checkpoint import Keeper
 from .chunk import Carry, advance_program, encode
 from .errors import InputError, warn
-from .loop import Run, to_device
+from .execution import Run, to_device
 from .models.tensors import without_tensors
 from .prepared import Prepared
 from .problem import Problem

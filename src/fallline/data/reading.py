@@ -9,6 +9,8 @@ from typing import Any
 
 import numpy as np
 
+from ..core.errors import first_names
+
 __all__ = ["ESCAPES", "Reading", "counted", "listed", "printable", "ranges"]
 
 ESCAPES = r"\x1b\[[0-9;]*m"
@@ -73,7 +75,7 @@ def counted(number: int, noun: str) -> str:
 
 def listed(names: Sequence[str], most: int = 12) -> str:
     """The first names, with commas between them."""
-    return ", ".join(names[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")
+    return first_names(names, most)
 
 
 def ranges(lines: Any, most: int = 6) -> str:

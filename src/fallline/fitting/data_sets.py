@@ -17,7 +17,7 @@ from .equation import parse_equation
 from .formula import Formula
 from .model import Model, of_formula, of_function
 
-__all__ = ["DataSet", "Reader", "groups_of", "read"]
+__all__ = ["DataSet", "Reader", "groups_of", "read", "shape_of", "slopes_of"]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -159,16 +159,16 @@ def read(
     if shapes and whole.y.shape == (*shapes[0], 1) and len(shapes[0]) == 1:  # a table of one column
         whole = dataclasses.replace(whole, y=whole.y[:, 0], sigma=_flat(sigma, whole.y.shape))
     differs = whole.y.ndim == 1 and shapes and (reader.by_name or len(shapes[0]) == 1) and shapes[0] != whole.y.shape
-    if differs and (reader.by_name or _shape_of(found, whole) not in (None, whole.y.shape)):
+    if differs and (reader.by_name or shape_of(found, np.ones(len(found.names)), whole.x) not in (None, whole.y.shape)):
         raise InputError("y", f"{len(whole.y)} numbers", f"as many as {reader.labels[0]} has, {shapes[0][0]}")
     return found, whole, reader
 
 
-def _shape_of(model: Model, data: DataSet) -> tuple[int, ...] | None:
+def shape_of(model: Model, parameters: np.ndarray, x: Any) -> tuple[int, ...] | None:
     """That of the model's values, which for bins are fewer than their edges; None where it fails."""
     try:
         with np.errstate(all="ignore"):
-            return np.shape(model(np.ones(len(model.names)), data.x))
+            return np.shape(model(parameters, x))
     except Exception:  # the fit will name it
         return None
 
@@ -182,9 +182,15 @@ def _left_errors(left: Formula, data: Any, sigma: np.ndarray) -> np.ndarray:
     """The errors of a left side such as log(y), to first order, from those of its column."""
     if len(left.names) != 1:
         raise InputError("sigma", f"errors for {left.text!r}", "a left side with one column, to which they belong")
-    values = np.ma.filled(_wide(name := left.names[0], _column("model", name, data)), np.nan)
-    slopes = np.asarray(jax.jvp(lambda y: left({name: y}, jax.numpy), (values,), (np.ones_like(values),))[1])
+    values = np.ma.filled(_wide(left.names[0], _column("model", left.names[0], data)), np.nan)
+    slopes = slopes_of(left, values)
     return sigma * np.outer(slopes, slopes) if np.ndim(sigma) == 2 else sigma * np.abs(slopes)
+
+
+def slopes_of(left: Formula, values: np.ndarray) -> np.ndarray:
+    """The derivative of a formula of one column at each of its values."""
+    column = left.names[0]
+    return np.asarray(jax.jvp(lambda y: left({column: y}, jax.numpy), (values,), (np.ones_like(values),))[1])
 
 
 def _flat(sigma: Any, shape: tuple[int, ...]) -> Any:

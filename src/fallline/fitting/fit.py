@@ -18,7 +18,7 @@ from ..core.debugging import allows_nonfinite
 from ..core.errors import InputError, check_choice, check_count
 from ..core.progress import check_progress
 from ..solvers.default_solver import DEFAULT_STEPS
-from .data_sets import DataSet, groups_of, read
+from .data_sets import DataSet, groups_of, read, shape_of
 from .formula import Formula
 from .many import Fits, Grouped, Stack, fit_many
 from .result import Fit
@@ -152,8 +152,4 @@ def _is_stack(task: Task, whole: DataSet) -> bool:
     if whole.y.ndim < 2 or not all(np.shape(a)[-1:] in ((), whole.y.shape[-1:]) for a in arrays):
         return False
     first = np.nan_to_num(task.start.reshape(-1, task.start.shape[-1])[0], nan=1.0)
-    try:
-        with np.errstate(all="ignore"):
-            return np.shape(task.model(first, whole.x)) == whole.y.shape[-1:]
-    except Exception:  # the fit will name it
-        return False
+    return shape_of(task.model, first, whole.x) == whole.y.shape[-1:]

@@ -13,6 +13,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from ..core.constraint_forms import listed
 from ..core.errors import InputError, check_choice
 from .formula import Formula, parse
 
@@ -125,7 +126,7 @@ class _Limits:
 def constraints_of(given: Any, names: Sequence[str]) -> list[Any]:
     """Constraints for `minimize`, from texts such as "k <= 2*a" and from functions that should be 0."""
     found = []
-    for item in given if isinstance(given, list | tuple) else [] if given is None else [given]:
+    for _, item in listed(given):
         if isinstance(item, str):
             parts = re.split(r"(<=|>=|==|=|≤|≥|<|>)", item)
             if len(parts) < 3:

@@ -48,6 +48,7 @@ from ..core.errors import InputError
 from ..core.problem import Problem
 from ..core.tracing.pieces import Kinked, Piece
 from ..parts.kinks import nearest_kinks
+from ..parts.linalg import row_basis
 
 __all__ = ["KinkConditions", "kink_conditions", "relu_local_optimality"]
 
@@ -140,7 +141,7 @@ def kink_conditions(problem: Problem, x: PyTree, places: np.ndarray, zero: float
     gradient, rows = (np.asarray(a, np.float64) for a in _slopes(problem, x, sides, padded))
     normals = rows[:count]
     lengths = np.linalg.norm(normals, axis=1)
-    rank = len(_span(normals))
+    rank = len(row_basis(normals, _DEPENDENT))
     multipliers = np.linalg.lstsq(normals.T, -gradient, rcond=None)[0] if count else np.zeros(0)
     rest = gradient + multipliers @ normals
     slope = float(np.linalg.norm(rest))
@@ -155,13 +156,13 @@ def kink_conditions(problem: Problem, x: PyTree, places: np.ndarray, zero: float
     idle = np.zeros(count, bool)
     if rank < count:
         idle = (np.linalg.norm(jumps, axis=1) <= _ASLEEP * zero) & (np.abs(multipliers) * lengths <= zero)
-    asleep = _span(normals[idle])
+    asleep = row_basis(normals[idle], _DEPENDENT)
     if idle.any():
         normals, lengths, jumps, multipliers = (a[~idle] for a in (normals, lengths, jumps, multipliers))
         count = len(multipliers)
         padded = np.full_like(padded, len(sides))
         padded[:count] = places[~idle]
-        rank = len(_span(np.concatenate([normals, asleep]))) - len(asleep)
+        rank = len(row_basis(np.concatenate([normals, asleep]), _DEPENDENT)) - len(asleep)
     squares = np.where(lengths > 0, lengths, 1) ** 2
     limits = np.sum(jumps * normals, axis=1) / squares
     depends = rank < count
@@ -214,7 +215,7 @@ def _shared(
 ) -> Float[np.ndarray, " m"] | None:
     """Other λ with the same Σ λ_b ∇z_b, as far inside [0, μ_b] as possible, by a linear program, or None."""
     count = len(limits)
-    basis = _span(normals)
+    basis = row_basis(normals, _DEPENDENT)
     equations = np.column_stack([basis @ normals.T, np.zeros(len(basis))])
     inside = np.block([[-np.eye(count), limits[:, None]], [np.eye(count), limits[:, None]]])
     found = linprog(
@@ -226,13 +227,6 @@ def _shared(
         bounds=[(None, None)] * count + [(0, 0.5)],
     )
     return found.x[:-1] if found.status == 0 and found.x[-1] > _FLAT else None
-
-
-def _span(rows: Float[np.ndarray, "m n"]) -> Float[np.ndarray, "r n"]:
-    """An orthonormal basis of the space of these rows, each of which counts as a unit vector."""
-    lengths = np.linalg.norm(rows, axis=1, keepdims=True)
-    _, singular, basis = np.linalg.svd(rows / np.where(lengths > 0, lengths, 1), full_matrices=False)
-    return basis[singular > _DEPENDENT]
 
 
 @with_problem

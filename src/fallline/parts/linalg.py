@@ -23,6 +23,7 @@ __all__ = [
     "minres",
     "orthonormal_rows",
     "ritz_vector",
+    "row_basis",
     "start_lanczos",
     "subspace_svd",
     "tridiagonal_eigh",
@@ -228,6 +229,13 @@ def subspace_svd(
     right = jax.lax.fori_loop(0, sweeps, sweep, jnp.linalg.qr(right)[0])
     u, values, vt = jnp.linalg.svd(times(right), full_matrices=False)
     return u, values, right @ vt.T
+
+
+def row_basis(rows: Float[np.ndarray, "m n"], cutoff: float) -> Float[np.ndarray, "r n"]:
+    """An orthonormal basis of the span of the rows. As unit vectors, singular values up to `cutoff` count as 0."""
+    lengths = np.linalg.norm(rows, axis=1, keepdims=True)
+    _, singular, basis = np.linalg.svd(rows / np.where(lengths > 0, lengths, 1), full_matrices=False)
+    return basis[singular > cutoff]
 
 
 def conjugate_gradient(

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from ..core.errors import warn
+from ..core.errors import first_names, warn
 
 __all__ = ["ColumnScales", "column_names", "column_scales", "warn_if_unscaled"]
 
@@ -83,4 +83,4 @@ def warn_if_unscaled(argument: str, table: Any, *, origin_matters: bool = False)
 
 def _listed(names: Sequence[str], chosen: np.ndarray) -> str:
     found = [name for name, is_chosen in zip(names, chosen, strict=True) if is_chosen]
-    return ", ".join(found[:_NAMED]) + (f" and {len(found) - _NAMED} more" if len(found) > _NAMED else "")
+    return first_names(found, _NAMED)

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from jaxtyping import Float
 
-from ...core.errors import is_traced, warn
+from ...core.errors import first_names, is_traced, warn
 from ..result import Recovered
 from ..structures import Factors
 
@@ -50,8 +50,7 @@ def warn_of_units(argument: str, found: Recovered, sizes: Sizes, names: Any = No
 
 
 def _listed(columns: np.ndarray, names: Any) -> str:
-    listed = ", ".join(f"column {k}" if names is None else repr(str(names[k])) for k in columns[:_NAMED])
-    return listed + (f" and {len(columns) - _NAMED} more" if len(columns) > _NAMED else "")
+    return first_names([f"column {k}" if names is None else repr(str(names[k])) for k in columns], _NAMED)
 
 
 def _warned(found: Recovered, message: str) -> Recovered:
