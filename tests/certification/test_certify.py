@@ -443,8 +443,16 @@ def test_a_hessian_that_is_exactly_zero_is_no_kink(power):
 
 
 def test_a_wrong_hessian_is_noticed():
-    # JAX gives abs(z)**2 a zero Hessian at z = 0, where it is 2I: the difference check sees it.
+    # At z = 0 JAX gives abs(z)**2 a Hessian of zeros or of NaN, by its version, where it is 2I.
     c = fl.certify(lambda z: 1 - jnp.sum(jnp.abs(z) ** 2) + jnp.sum(jnp.abs(z) ** 4), np.zeros(2, complex))
+    assert c.verdict is Verdict.INCONCLUSIVE
+
+    def without_curvature(x):
+        """1 − x² + x⁴ with its gradient; the Hessian lacks the term of x²."""
+        held = jax.lax.stop_gradient(x)
+        return 1 + jnp.sum(held**2 - 2 * held * x + x**4)
+
+    c = fl.certify(without_curvature, np.zeros(2))
     assert c.verdict is Verdict.INCONCLUSIVE and "disagree" in c.reason
 
 

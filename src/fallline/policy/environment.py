@@ -1,4 +1,4 @@
-"""Environments: two plain functions, or one of gymnax or JaxMARL."""
+"""Environments: two plain functions, or one of Gymnasium, gymnax or JaxMARL."""
 
 from __future__ import annotations
 
@@ -108,15 +108,16 @@ def returning(shapes: Any) -> str:
 
 
 def as_environment(environment: Any, horizon: int | None = None) -> Environment:
-    """An `Environment` from one of gymnax or JaxMARL.
+    """An `Environment` from one of Gymnasium, gymnax or JaxMARL.
 
     **Arguments:**
-    - `environment`: a name of gymnax, such as `"CartPole-v1"`; a gymnax environment, alone or with its parameters as
+    - `environment`: a `gymnasium.Env` with `Discrete` or `Box` actions, of which copies run in Python;
+      a name of gymnax, such as `"CartPole-v1"`; a gymnax environment, alone or with its parameters as
       `gymnax.make` returns them; a JaxMARL environment whose agents have observations of one size and the same number
-      of actions (the team gets the mean of their rewards); or an `Environment`. Wrappers of both libraries act, an
-      environment's own truncation ends an episode, and actions are clipped to gymnax's box.
+      of actions (the team gets the mean of their rewards); or an `Environment`. Wrappers of these libraries act, an
+      environment's own truncation ends an episode, and actions are clipped to their box.
     - `horizon`: the most steps of an episode; by default the environment's own limit. It takes the place of gymnax's
-      limit, also where it is longer. An episode of JaxMARL can only be shortened.
+      limit, also where it is longer. An episode of Gymnasium or JaxMARL can only be shortened.
 
     **Raises:** `InputError` for anything else, and for a name without the extra `gymnax`.
     """
@@ -125,11 +126,13 @@ def as_environment(environment: Any, horizon: int | None = None) -> Environment:
         if horizon is None:
             return given
         return Environment(given.reset, given.step, given.actions, horizon, agents=given.agents, allowed=given.allowed)
+    if any(cls.__module__ == "gymnasium.core" for cls in type(given).__mro__):
+        return _of_gymnasium(given, horizon)
     if hasattr(given, "step_env") and hasattr(given, "agents"):
         return _of_jaxmarl(given, horizon)
     env, params = given if isinstance(given, tuple) and len(given) == 2 else (given, None)
     if not hasattr(env, "reset_env"):
-        expected = "an Environment(reset, step, actions, horizon), one of gymnax or its name, or one of JaxMARL"
+        expected = "an Environment(reset, step, actions, horizon), one of Gymnasium, gymnax or JaxMARL, or a name"
         raise InputError("environment", type(environment).__name__, expected)
     return _of_gymnax(env, params, horizon)
 
@@ -142,6 +145,16 @@ def _named(name: str) -> Any:
         raise InputError("environment", f"{name!r} without gymnax", "pip install 'fallline[gymnax]'") from None
     check_choice("environment", name, gymnax.registered_envs)
     return gymnax.make(name)
+
+
+def _of_gymnasium(env: Any, horizon: Any) -> Environment:
+    from .gymnasium_episodes import GymnasiumEpisodes
+
+    if horizon is None and (horizon := getattr(env.spec, "max_episode_steps", None)) is None:
+        raise InputError("environment", f"{env} without a time limit", "`as_environment(environment, horizon=...)`")
+    check_count("horizon", horizon, 1)
+    episodes = GymnasiumEpisodes(env, int(horizon))
+    return Environment(episodes.reset, episodes.step, episodes.actions, horizon)
 
 
 def _layers(env: Any) -> list[Any]:

@@ -307,7 +307,7 @@ def normalized_policy_gradient(
     """Train a policy in an environment.
 
     **Arguments:**
-    - `environment`: an `Environment`, or one of gymnax or its name; see `as_environment`.
+    - `environment`: an `Environment`, one of Gymnasium or gymnax, or a name of gymnax; see `as_environment`.
     - `policy`: the start, a model from an observation to logits or to a Gaussian's `(mean, standard deviation)`. The
       default is a linear `Policy`.
     - `solver`: a `policy_gradient(...)`; by default N-PG-IGT with a baseline.

@@ -54,8 +54,10 @@ def roll_out(environment: Environment, act: Callable[..., Any], noise: PyTree, k
         action, notes = act(observation, state, noise)
         seen, after, reward, done = environment.step(key, state, action)
         goes_on = alive & jnp.logical_not(done)
-        # An episode that has ended stays where it was: what a simulator returns beyond the end may not be finite.
-        kept = choose(goes_on, (jnp.asarray(seen, dtype), after), (observation, state))
+        # What a simulator returns at the end may not be finite, so the policy goes on seeing what it saw before. The
+        # last state is kept unless the policy reads it: by that state a simulator knows that it has nothing to do.
+        moves = alive if environment.allowed is None else goes_on
+        kept = choose(goes_on, jnp.asarray(seen, dtype), observation), choose(moves, after, state)
         return (*kept, goes_on), (action, jnp.where(alive, reward, 0).astype(dtype), notes)
 
     observations, states = jax.vmap(environment.reset)(keys[0])

@@ -1,0 +1,86 @@
+"""Gymnasium's environments give the episodes that a plain loop over them gives."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+import fallline as fl
+from fallline.policy import as_environment, normalized_policy_gradient
+from fallline.policy.rollout import roll_out
+
+gym = pytest.importorskip("gymnasium")
+
+
+class Counted(gym.Wrapper):
+    steps = 0
+
+    def step(self, action):
+        Counted.steps += 1
+        return super().step(action)
+
+
+def played(environment, actions, key):
+    return roll_out(
+        environment, lambda observation, state, action: (action.astype(kind(environment)), None), actions, key
+    )
+
+
+def kind(environment):
+    return jnp.int32 if environment.is_discrete else jnp.float32
+
+
+def by_hand(env, environment, key, actions):
+    """Observations and rewards up to the end of one episode."""
+    observation, rows = env.reset(seed=int(environment.reset(key)[1].seed))[0], []
+    for action in actions:
+        seen = gym.spaces.flatten(env.observation_space, observation)
+        observation, reward, terminated, truncated, _ = env.step(int(action) if environment.is_discrete else action)
+        rows.append([*seen, reward])
+        if terminated or truncated:
+            break
+    return np.array(rows)
+
+
+@pytest.mark.parametrize("name", ["CartPole-v1", "FrozenLake-v1", "Pendulum-v1"])
+def test_episodes_are_those_of_a_plain_loop_and_no_step_is_played_twice(name):
+    env = gym.wrappers.TransformReward(gym.make(name, max_episode_steps=30), lambda reward: 2 * reward + 1)
+    environment, draw, key = as_environment(Counted(env)), np.random.default_rng(0), jax.random.key(1)
+    actions = draw.integers(2, size=(30, 3)) if environment.is_discrete else 3 * draw.normal(size=(30, 3, 1))
+    actions, Counted.steps = actions.astype(np.float32), 0
+    found = played(environment, actions, key)
+    assert int(found.alive.sum()) == Counted.steps
+    for i, own in enumerate(jax.random.split(key, (31, 3))[0]):
+        rows = np.column_stack([found.observations[:, i], found.rewards[:, i]])[np.asarray(found.alive[:, i])]
+        np.testing.assert_allclose(rows, by_hand(env, environment, own, actions[:, i]), rtol=1e-6)
+
+
+def test_episodes_that_share_their_seed_and_first_actions_stay_apart():
+    environment, key = as_environment(gym.make("CartPole-v1"), horizon=12), jax.random.key(0)
+    actions = np.float32([[0, 1] * 6, [0, 1] * 6, [0, 1, 0] + [0] * 9])[..., None]
+    together = jax.vmap(lambda actions: played(environment, actions, key).observations)(actions)
+    np.testing.assert_array_equal(together[0], together[1])
+    np.testing.assert_array_equal(together[2], played(environment, actions[2], key).observations)
+
+
+@pytest.mark.slow
+def test_a_policy_learns_and_resumes(tmp_path):
+    def train(steps, **options):
+        return normalized_policy_gradient(gym.make("CartPole-v1", max_episode_steps=60), steps=steps, **options)
+
+    train(100, checkpoint=tmp_path)
+    resumed, whole = train(200, checkpoint=tmp_path), train(200)
+    assert whole.success
+    np.testing.assert_array_equal(resumed.history["total_reward"], whole.history["total_reward"])
+
+
+@pytest.mark.parametrize(
+    ("make", "words"),
+    [
+        (lambda: gym.wrappers.NormalizeObservation(gym.make("CartPole-v1")), "NormalizeObservation.* differs when"),
+        (lambda: gym.make("CartPole-v1").unwrapped.__class__(), "without a time limit; expected `as_environment"),
+    ],
+)
+def test_what_cannot_be_honored_is_named(make, words):
+    with pytest.raises(fl.InputError, match=words):
+        as_environment(make())
