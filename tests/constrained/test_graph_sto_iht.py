@@ -6,10 +6,11 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+import scipy.optimize
 from scipy import sparse
 from scipy.sparse.linalg import LinearOperator, aslinearoperator
 from scipy.special import expit
-from sklearn.linear_model import LogisticRegression, PoissonRegressor
+from sklearn.linear_model import PoissonRegressor
 
 from fallline.constrained import graph_sto_iht
 from fallline.constrained.steiner import Graph, GraphProjection
@@ -155,13 +156,14 @@ def test_another_loss_ends_at_the_maximum_likelihood_on_the_true_support(family)
     A, x, edges, rng = on_a_path(400)
     if family == "logistic":
         y, loss = 1.0 * (rng.random(400) < expit(A @ x)), optax.sigmoid_binary_cross_entropy
-        model = LogisticRegression(C=1e12, fit_intercept=False, tol=1e-10)
+        signed = (1 - 2 * y[:, None]) * A[:, 20:26]
+        best = scipy.optimize.minimize(lambda w: np.mean(np.logaddexp(0, signed @ w)), np.zeros(6), tol=1e-7).x
     else:
         y, loss = rng.poisson(np.exp(A @ x / 2)), lambda z, y: jnp.exp(z) - y * z
-        model = PoissonRegressor(alpha=0, fit_intercept=False, tol=1e-10)
+        best = PoissonRegressor(alpha=0, fit_intercept=False, tol=1e-10).fit(A[:, 20:26], y).coef_
     found = graph_sto_iht(A, y, edges, 6, loss=loss, batch_size=100)
     assert found.success and found.support.tolist() == list(range(20, 26)) and "mean loss" in str(found)
-    np.testing.assert_allclose(found.x[20:26], np.ravel(model.fit(A[:, 20:26], y).coef_), atol=1e-4)
+    np.testing.assert_allclose(found.x[20:26], best, atol=1e-4)
 
 
 @pytest.mark.parametrize(

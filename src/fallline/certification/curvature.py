@@ -47,9 +47,7 @@ def saddle(at: Examination, v: np.ndarray, curvature: float, deflate: np.ndarray
         depth = decrease if which > 0 and np.isfinite(falls[best - 1]) else 0.0
         why = Negligible.VALUE if near.gain <= _SHALLOW * depth else negligible(at, near)
         is_off, is_measured = why is None or (is_off and why is not Negligible.ROUNDING), why is None
-        # Newton's step leaves out the flat directions. A decrease along them counts if the gradient explains it.
-        lower = None if is_off else descent(at, [], near)
-        if lower and lower.decrease <= -2 * lower.step * float(lower.direction.astype(np.float64) @ at.gradient):
+        if not is_off and (lower := descent(at, [], near)):  # along a flat direction, which Newton's step leaves out
             at.way_out(lower)
             return unfinished(at, lower.decrease)
     at.way_out(Lower(v, step, decrease))

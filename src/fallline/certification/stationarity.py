@@ -129,6 +129,8 @@ def descent(at: Examination, rows: list[np.ndarray], near: Newton | None = None)
             continue
         if near and falls[end] <= 2 * abs(at.value) and _is_short(at, near, steps[end] * row):
             continue  # a value on its way to 0
+        if near and falls[end] > 2 * steps[end] * (at.errors.gradient - float(row @ at.gradient)):
+            continue  # the gradient does not explain it: negative curvature that fades looks linear for a while
         if best is None or falls[end] > best.decrease:
             best = Lower(row.astype(at.dtype), float(steps[end]), float(falls[end]))
     return best
