@@ -67,6 +67,16 @@ def pytest_collection_finish(session):
     gc.set_threshold(50_000, 20, 50)
 
 
+@pytest.fixture(scope="session")
+def child_environment():
+    """The environment for a child process that shares the compiled programs, and compiles as quickly as the tests."""
+    return os.environ | {
+        "JAX_COMPILATION_CACHE_DIR": jax.config.jax_compilation_cache_dir,
+        "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0",
+        "JAX_DISABLE_MOST_OPTIMIZATIONS": "1",
+    }
+
+
 @pytest.fixture
 def x64():
     """64-bit mode for one test."""

@@ -16,6 +16,7 @@ import pytest
 from fallline.federated import train
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "flower"
+HERE = "--insecure", "--host", "127.0.0.1", "--port"
 APP = """
 import time
 from pathlib import Path
@@ -31,12 +32,12 @@ def loss(x, rows):
 
 def after(number, x):
     np.save(folder / f"{{number}}.npy", x)
-    while number == 3 and not (folder / "killed").exists():
-        (folder / "waiting").write_text("for the test")
+    while number in {pauses} and not (folder / f"go {{number}}").exists():
+        (folder / f"waiting {{number}}").write_text("for the test")
         time.sleep(0.2)
 
 apps = fl.compat.flower.apps(
-    method, loss, start, lambda context: clients[context.node_config["partition-id"]], rounds=4, key=0, timeout=120,
+    method, loss, start, lambda context: clients[context.node_config["partition-id"]], key=0, timeout=120, {options},
     callback=after, on_server=lambda context, fit: (folder / "result").write_text(str(fit)), cache=folder / "cache",
 )
 """
@@ -55,13 +56,37 @@ def is_open(port):
 class Machines:
     """Programs that each have a home under one folder, by which all their descendants are found."""
 
-    def __init__(self, folder):
-        self.folder, self.started = folder, []
+    def __init__(self, folder, environment):
+        self.folder, self.environment, self.started = folder, environment, []
+        self.app, (self.link, *self.ports) = shutil.copytree(EXAMPLE, folder / "app"), free_ports(3)
+        (folder / "user").mkdir()
+        address = f'[superlink.here]\naddress = "127.0.0.1:{self.link}"\ninsecure = true\n'
+        (folder / "user" / "config.toml").write_text(address)
+
+    def write_app(self, pauses, options):
+        """The server waits for the test after the rounds `pauses`. Returns the simulation for a number of rounds."""
+        text = APP.format(folder=str(self.folder), pauses=pauses, options=options)
+        (self.app / "watches.py").write_text(text)
+        exec(text.partition("apps =")[0], given := {})
+        return lambda rounds: train(*map(given.get, ("loss", "start", "clients", "method")), rounds=rounds, key=0).x
+
+    def start_all(self):
+        self.start("link", "flower-superlink", *HERE, self.link, "--disable-runtime-dependency-installation")
+        self.wait(lambda: is_open(self.link), 120)
+        for i in range(2):
+            self.start_node(i)
+        self.start("user", "flwr", "run", self.app, "here", "--stream")
+        self.run = self.started[-1]
+
+    def start_node(self, i):
+        own = "--superlink", f"127.0.0.1:{self.link}", "--node-config", f"partition-id={i}"
+        self.start(f"node{i}", "flower-supernode", *HERE, self.ports[i], *own)
 
     def start(self, name, *command):
         quiet = {"FLWR_TELEMETRY_ENABLED": "0", "FLWR_DISABLE_UPDATE_CHECK": "1", "no_proxy": "127.0.0.1"}
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-        env = os.environ | quiet | {"PATH": path, "FLWR_HOME": str(self.folder / name)}
+        own = {"PATH": path, "FLWR_HOME": str(self.folder / name), "FLWR_SUPEREXEC_TASK_POLL_INTERVAL": "0.3"}
+        env = self.environment | quiet | own
         with (self.folder / f"{name}.log").open("w") as log:
             self.started.append(subprocess.Popen(list(map(str, command)), env=env, stdout=log, stderr=log))
 
@@ -86,81 +111,55 @@ class Machines:
 
     def text(self, name):
         """That of a file which the run writes."""
-        file, run = self.folder / name, self.started[-1]
+        file, run = self.folder / name, self.run
         self.wait(lambda: run.poll() is not None or (file.exists() and file.stat().st_size))
         assert file.exists(), (self.folder / "user.log").read_text()
         return file.read_text()
 
 
 @pytest.fixture
-def machines(tmp_path):
-    yield (made := Machines(tmp_path))
+def machines(tmp_path, child_environment):
+    environment = {name: value for name, value in child_environment.items() if "CACHE" not in name}  # the app has one
+    yield (made := Machines(tmp_path, environment))
     made.kill()
     for process in made.started:
         process.wait(10)
 
 
 @pytest.mark.slow
-def test_three_rounds_are_the_simulation_and_the_run_outlives_a_node(machines, tmp_path, x32):
-    app, (link, *ports) = shutil.copytree(EXAMPLE, tmp_path / "app"), free_ports(3)
-    (app / "watches.py").write_text(APP.format(folder=str(tmp_path)))
-    (tmp_path / "user").mkdir()
-    (tmp_path / "user" / "config.toml").write_text(f'[superlink.here]\naddress = "127.0.0.1:{link}"\ninsecure = true\n')
-    here = "--insecure", "--host", "127.0.0.1", "--port"
-    machines.start("link", "flower-superlink", *here, link, "--disable-runtime-dependency-installation")
-    machines.wait(lambda: is_open(link), 120)
-    for i, port in enumerate(ports):
-        own = "--superlink", f"127.0.0.1:{link}", "--node-config", f"partition-id={i}"
-        machines.start(f"node{i}", "flower-supernode", *here, port, *own)
-    machines.start("user", "flwr", "run", app, "here", "--stream")
-
-    machines.text("waiting")
-    machines.kill("node1")
-    (tmp_path / "killed").touch()
-    exec((app / "watches.py").read_text().partition("apps =")[0], given := {})
-    for rounds in (1, 2, 3):
-        simulated = train(given["loss"], given["start"], given["clients"], given["method"], rounds=rounds, key=0)
-        np.testing.assert_allclose(np.load(tmp_path / f"{rounds}.npy"), simulated.x, atol=1e-5)
+def test_two_rounds_are_the_simulation_and_the_run_outlives_a_node(machines, tmp_path, x32):
+    simulated = machines.write_app([2], "rounds=3")
+    machines.start_all()
+    expected = [simulated(rounds) for rounds in (1, 2, 3)]
+    machines.text("waiting 2")
+    (node := machines.started[2]).terminate()  # it signs off; a node that is killed stays listed for a minute
+    node.wait(60)
+    (tmp_path / "go 2").touch()
 
     result = machines.text("result")
-    assert "step limit at step 4" in result and "left out for sending NaN or nothing: client 1 (1 time)" in result
-    assert not np.allclose(np.load(tmp_path / "4.npy"), simulated.x)
+    found = [np.load(tmp_path / f"{rounds}.npy") for rounds in (1, 2, 3)]
+    np.testing.assert_allclose(found[:2], expected[:2], atol=1e-5)
+    assert "step limit at step 3" in result and "left out for sending NaN or nothing: client 1 (1 time)" in result
+    assert not np.allclose(found[2], found[1]) and not np.allclose(found[2], expected[2])
     assert any((tmp_path / "cache").iterdir())
 
 
 @pytest.mark.release
-def test_a_node_and_then_the_server_restart_and_the_run_ends_as_an_unbroken_one(machines, tmp_path, x32):
-    app, (link, *ports) = shutil.copytree(EXAMPLE, tmp_path / "app"), free_ports(3)
-    text = APP.format(folder=str(tmp_path)).replace("rounds=4", 'checkpoint=folder / "kept", rounds=3')
-    text = text.replace("number == 3", "number < 3").replace('"killed"', 'f"go {number}"')
-    (app / "watches.py").write_text(text.replace('"waiting"', 'f"waiting {number}"'))
-    (tmp_path / "user").mkdir()
-    (tmp_path / "user" / "config.toml").write_text(f'[superlink.here]\naddress = "127.0.0.1:{link}"\ninsecure = true\n')
-    here = "--insecure", "--host", "127.0.0.1", "--port"
-
-    def start_node(i):
-        own = "--superlink", f"127.0.0.1:{link}", "--node-config", f"partition-id={i}"
-        machines.start(f"node{i}", "flower-supernode", *here, ports[i], *own)
-
-    def start_all():
-        machines.start("link", "flower-superlink", *here, link, "--disable-runtime-dependency-installation")
-        machines.wait(lambda: is_open(link), 120)
-        for i in range(2):
-            start_node(i)
-        machines.start("user", "flwr", "run", app, "here", "--stream")
-
-    start_all()
+def test_a_run_survives_the_restarts_of_a_node_and_of_the_server_and_the_death_of_a_node(machines, tmp_path, x32):
+    simulated = machines.write_app([1, 2, 3], 'rounds=4, checkpoint=folder / "kept"')
+    machines.start_all()
     machines.text("waiting 1")
     machines.kill("node1")
-    start_node(1)
+    machines.start_node(1)
     machines.wait(lambda: "SuperNode ID" in (tmp_path / "node1.log").read_text(), 120)
     (tmp_path / "go 1").touch()
-    machines.wait((tmp_path / "waiting 2").exists)
+    machines.text("waiting 2")
     machines.kill()
-    start_all()
+    machines.start_all()
+    machines.text("waiting 3")
+    np.testing.assert_allclose(np.load(tmp_path / "3.npy"), simulated(3), atol=1e-5)
+    machines.kill("node1")
+    (tmp_path / "go 3").touch()
 
     result = machines.text("result")
-    assert "step limit at step 3" in result and "left out" not in result and "lost" not in result
-    exec(text.partition("apps =")[0], given := {})
-    simulated = train(given["loss"], given["start"], given["clients"], given["method"], rounds=3, key=0)
-    np.testing.assert_allclose(np.load(tmp_path / "3.npy"), simulated.x, atol=1e-5)
+    assert "step limit at step 4" in result and "client 1 (1 time)" in result and "lost" not in result

@@ -1,7 +1,6 @@
 """The hooks and CO2 on two Gloo processes, against the simulation. Each run is saved and resumed halfway."""
 
 import functools
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -31,11 +30,11 @@ HOOKS = {
 
 
 @pytest.fixture(scope="module")
-def ends(tmp_path_factory):
+def ends(tmp_path_factory, child_environment):
     folder = tmp_path_factory.mktemp("ddp")
     np.savez(folder / "given.npz", rows=ROWS, start=START)
     command = [sys.executable, Path(__file__).with_name("scripts") / "ddp_process.py", folder]
-    loopback = os.environ | {"GLOO_SOCKET_IFNAME": "lo0" if sys.platform == "darwin" else "lo"}
+    loopback = child_environment | {"GLOO_SOCKET_IFNAME": "lo0" if sys.platform == "darwin" else "lo"}
     processes = [subprocess.Popen([*command, rank], env=loopback) for rank in "01"]
     try:
         assert [process.wait(400) for process in processes] == [0, 0]

@@ -1,6 +1,5 @@
 """Sharded parameters and their optimizer's state stay sharded. The script has the assertions."""
 
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -15,8 +14,8 @@ SCRIPT = Path(__file__).with_name("scripts") / "sharded_parameters.py"
 
 
 @pytest.mark.slow
-def test_on_two_devices_when_resuming_and_diverging(tmp_path):
-    two = os.environ | {"JAX_NUM_CPU_DEVICES": "2"}
+def test_on_two_devices_when_resuming_and_diverging(tmp_path, child_environment):
+    two = child_environment | {"JAX_NUM_CPU_DEVICES": "2"}
     done = subprocess.run([sys.executable, SCRIPT, tmp_path], env=two, capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, done.stderr
 

@@ -1,6 +1,7 @@
 """Real processes: the same bits as simulated, and the account of bytes against the operating system's counters."""
 
 import re
+import runpy
 import subprocess
 import sys
 from pathlib import Path
@@ -19,44 +20,36 @@ socket.sethostname("127.0.0.5")
 """
 
 
-def run(script, processes, *, alone=False):
-    """What the processes print, one list of lines for each."""
-    line = [sys.executable, "-c", (ALONE if alone else "") + MAIN, "launch", str(processes), str(SCRIPTS / script)]
-    done = subprocess.run(["unshare", "-rnu"] * alone + line, capture_output=True, text=True, check=False)
+def run(environment, processes, *scripts, alone=False):
+    """What the processes print when they run the scripts in turn, one list of lines for each."""
+    line = [sys.executable, "-c", (ALONE if alone else "") + MAIN, "launch", str(processes), SCRIPTS / "in_turn.py"]
+    command = ["unshare", "-rnu"] * alone + [*line, *scripts]
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     lines = [re.fullmatch(r"\[(\d)\] (.*)", text) for text in done.stdout.splitlines()]
     return [[m[2] for m in lines if m and int(m[1]) == rank] for rank in range(processes)]
 
 
-@pytest.fixture(scope="module")
-def namespaces():
-    """Whether a process may have a network of its own here."""
-    return subprocess.run(["unshare", "-rnu", "true"], capture_output=True, check=False).returncode == 0
-
-
 @pytest.mark.slow
-def test_transport_stays_on_the_loopback_interface_and_its_account_is_what_the_operating_system_counts(namespaces):
-    listening, connected, *counted = run("transport.py", 2, alone=namespaces)[0]
-    if namespaces:  # else others on this machine listen too
-        assert listening == "listening 127.0.0.1 127.0.0.1"
-        # By join(), before the first collective: that would fail where one process comes to it half a minute later.
-        assert connected == "connected 127.0.0.1 127.0.0.1"
-    for line in counted:
-        exchange, ratio = line.split()
-        assert 1.0 <= float(ratio) <= 1.02, (exchange, ratio)
-
-
-@pytest.mark.slow
-def test_five_methods_simulated_and_in_two_and_four_processes_give_the_same_bits():
-    alone = subprocess.run(
-        [sys.executable, str(SCRIPTS / "five_methods.py")], capture_output=True, text=True, check=True
-    )
-    expected = alone.stdout.splitlines()
-    assert len(expected) == 5
-    for processes in (2, 4):
-        assert run("five_methods.py", processes) == [expected] * processes
+def test_two_and_four_processes(child_environment, subtests, capsys):
+    """All checks are in one test, so that each launch happens once."""
+    alone = subprocess.run(["unshare", "-rnu", "true"], capture_output=True, check=False).returncode == 0
+    two = run(child_environment, 2, "transport.py", "five_methods.py", alone=alone)
+    listening, connected, *counted = two[0][:-5]
+    with subtests.test("the transport stays on the loopback interface"):
+        if alone:  # else others on this machine listen too
+            assert listening == "listening 127.0.0.1 127.0.0.1"
+            # By join(), before the first collective: that would fail where a process comes half a minute later.
+            assert connected == "connected 127.0.0.1 127.0.0.1"
+    with subtests.test("its account is what the operating system counts"):
+        assert len(counted) == 4 and all(1.0 <= float(line.split()[1]) <= 1.02 for line in counted), counted
+    with subtests.test("five methods give the bits of their simulation"):
+        runpy.run_path(str(SCRIPTS / "five_methods.py"))
+        assert len(expected := capsys.readouterr().out.splitlines()) == 5
+        assert [lines[-5:] for lines in two] == [expected] * 2
+        assert run(child_environment, 4, "five_methods.py") == [expected] * 4
 
 
 @pytest.mark.release
-def test_dadao_and_the_network_lasso_in_two_processes_end_where_their_simulations_do():
-    assert run("graph_methods.py", 2) == [["True [0, 0, 1, 1]"]] * 2
+def test_dadao_and_the_network_lasso_in_two_processes_end_where_their_simulations_do(child_environment):
+    assert run(child_environment, 2, "graph_methods.py") == [["True [0, 0, 1, 1]"]] * 2

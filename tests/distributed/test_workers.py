@@ -7,7 +7,6 @@ runs and writes down what they ended in.
 import functools
 import hashlib
 import json
-import os
 import subprocess
 import sys
 
@@ -194,14 +193,12 @@ if __name__ == "__main__":
 
 
 @pytest.mark.slow
-def test_on_four_devices(subtests):
+def test_on_four_devices(subtests, child_environment):
     """All checks of what the script found are in one test, so that it runs once."""
-    environment = os.environ | {
-        "XLA_FLAGS": "--xla_force_host_platform_device_count=4",
-        "JAX_PLATFORMS": "cpu",
-        "JAX_ENABLE_X64": "0",
-    }
-    done = subprocess.run([sys.executable, "-W", "error", __file__], env=environment, capture_output=True, text=True)
+    # The optimizer is what could change the bits.
+    four = {"JAX_NUM_CPU_DEVICES": "4", "JAX_PLATFORMS": "cpu", "JAX_DISABLE_MOST_OPTIMIZATIONS": "0"}
+    command = [sys.executable, "-W", "error", "-W", "ignore:Error reading persistent compilation cache", __file__]
+    done = subprocess.run(command, env=child_environment | four, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     for check in (
         the_bits_do_not_depend_on_the_devices,

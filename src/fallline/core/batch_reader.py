@@ -29,19 +29,33 @@ class BatchReader:
     **Raises:** `InputError` for a loader without batches.
     """
 
-    def __init__(self, batches: Iterable[Any], convert: Callable[[Any], Any], ahead: int, *, tracks: bool):
+    def __init__(
+        self,
+        batches: Iterable[Any],
+        convert: Callable[[Any], Any],
+        ahead: int,
+        *,
+        tracks: bool,
+        argument: str = "batches",
+    ):
         self._batches, self._convert, self._ahead, self._tracks = batches, convert, ahead, tracks
         self._iterator, self._count = iter(batches), 0
         self._thread, self._queue = ThreadPoolExecutor(1), collections.deque[Future[Any]]()
+        self._ready = collections.deque([self._read()])  # batches with their positions, which come before the queue
         self.position: Any = None
-        self._first: Any = self._read()
-        if self._first[0] is _END:
-            raise InputError("batches", "none", "an iterable with at least one batch")
-        self.first = self._first[0]
+        self.first, self._first_position = self._ready[0]
+        if self.first is _END:
+            raise InputError(argument, "none", "an iterable with at least one batch")
+
+    def peek(self, count: int) -> list[Any]:
+        """So many of the first batches, or all of an iterator, before one is taken. They will still be taken."""
+        while len(self._ready) < count and self._ready[-1][0] is not _END:
+            self._ready.append(self._read())
+        return [batch for batch, _ in self._ready if batch is not _END][:count]
 
     def seek(self, position: Any) -> bool:
-        """Go to a position, before a batch is taken; whether that was possible."""
-        if position is None or self._first[1] is None or position.keys() != self._first[1].keys():
+        """Go to a position, while the thread reads nothing; whether that was possible."""
+        if position is None or self._first_position is None or position.keys() != self._first_position.keys():
             return False
         loader: Any = self._batches
         if "index" in position:
@@ -52,14 +66,18 @@ class BatchReader:
             self._iterator = iter(loader)
         else:
             self._iterator.set_state(_from_json(position["iterator"]))  # type: ignore[attr-defined]
-        self._first, self.position = (), position
+        self._ready.clear()
+        self.position = position
         return True
 
     def take(self) -> Any:
         """The next batch; None after the last one."""
-        while len(self._queue) < self._ahead + (not self._first):
+        while self._ahead and len(self._queue) < self._ahead + (not self._ready):
             self._queue.append(self._thread.submit(self._read))
-        (batch, position), self._first = self._first or self._queue.popleft().result(), ()
+        if self._ready:
+            batch, position = self._ready.popleft()
+        else:
+            batch, position = self._queue.popleft().result() if self._ahead else self._read()
         if batch is _END:
             return None
         self.position = position
@@ -85,7 +103,8 @@ class BatchReader:
             if hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict"):
                 return {"loader": _as_json(loader.state_dict())}
             if hasattr(self._iterator, "get_state") and hasattr(self._iterator, "set_state"):
-                return {"iterator": _as_json(self._iterator.get_state())}  # type: ignore[attr-defined]
+                state = self._iterator.get_state()  # type: ignore[attr-defined]
+                return None if state is None else {"iterator": _as_json(state)}
         except _NotPlain:
             return None
         return {"index": self._count} if isinstance(loader, Sequence) else None

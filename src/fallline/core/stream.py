@@ -45,6 +45,7 @@ class Stream(Problem):
     """
 
     oracles: ClassVar[frozenset[str]] = frozenset()
+    follows_steps: ClassVar[bool] = True  # whether the loop keeps each step's loss and the running statistics
 
     loss: Callable[..., Any] = eqx.field(static=True)
     source: Callable[[], Iterable[Any]] = eqx.field(static=True)

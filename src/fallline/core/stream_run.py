@@ -50,7 +50,7 @@ def opened(stream: Prepared, solver: Solver, *, tracks: bool) -> tuple[Prepared,
 
     reader = BatchReader(given.source(), convert, given.prefetch, tracks=tracks)
     problem = bind(given.problem_of(reader.first), stream.x, stream.rebuild)
-    return dataclasses.replace(stream, problem=problem), _Streamed(solver), reader
+    return dataclasses.replace(stream, problem=problem), _Streamed(solver) if given.follows_steps else solver, reader
 
 
 class StreamState(State):
@@ -95,8 +95,8 @@ def _wrapped(inner: Any, statistics: Any, value: Array) -> StreamState:
     return StreamState(inner.x, inner.calls, rest, statistics, value=value, done=jnp.bool_(False))  # it never stalls
 
 
-def _unwrapped(state: StreamState) -> Any:
-    return dataclasses.replace(state.inner, x=state.x, calls=state.calls)
+def _unwrapped(state: Any) -> Any:
+    return dataclasses.replace(state.inner, x=state.x, calls=state.calls) if isinstance(state, StreamState) else state
 
 
 class StreamRun(Run):
@@ -144,7 +144,7 @@ class StreamRun(Run):
         return [jnp.asarray(leaf) for leaf in self.split[0]]
 
     def _model(self, state: Any) -> PyTree:
-        return model_state.with_statistics(self.rebuild(state.x), state.statistics)
+        return model_state.with_statistics(self.rebuild(state.x), getattr(state, "statistics", None))
 
     def _before_loss(self, snapshot: Carry, lost: int) -> tuple[Carry, int]:
         return to_device(snapshot), lost

@@ -55,7 +55,13 @@ class Client(eqx.Module):
         With `order` and `first`, step k draws from the first `first[k]` examples in that order. If the problem has no
         batch size, it takes all of these.
         """
-        problem, size = self.problem, self.problem.batch_size
+        problem, size, masks = self.problem, self.problem.batch_size, self.problem.dropout_key(key)
+
+        def mask(k: Array) -> Array | None:
+            return None if masks is None else jax.random.fold_in(masks, k)
+
+        if (read := problem.read_batches(self.own, steps, key)) is not None:
+            return lambda k: jax.tree.map(lambda a: a[k], read)._replace(key=mask(k))
         first = jnp.broadcast_to(self.size if first is None else first, (steps,))[:, None]
         if size is None:
             places = jnp.minimum(jnp.arange(problem.largest), first - 1)
@@ -64,10 +70,7 @@ class Client(eqx.Module):
             places = (jax.random.bits(key, (steps, size), jnp.uint32) % first.astype(jnp.uint32)).astype(jnp.int32)
             weights = jnp.full((steps, size), 1 / size)
         places = places if order is None else order[places]
-        masks = problem.dropout_key(key)
-        return lambda k: Batch(
-            problem.rows_of(self.own, places[k]), weights[k], None if masks is None else jax.random.fold_in(masks, k)
-        )
+        return lambda k: Batch(problem.rows_of(self.own, places[k]), weights[k], mask(k))
 
 
 def descend(

@@ -52,6 +52,7 @@ from ..core import inputs, loop, trees
 from ..core.binding import bind
 from ..core.calls import Calls, strong
 from ..core.errors import InputError, check_count, check_flag, check_nonnegative, check_positive, warn
+from ..core.hosts import whole
 from ..core.problem import Problem
 from ..core.result import Quality, Result
 from ..core.solver import with_array_numbers
@@ -212,8 +213,8 @@ class NetworkLasso(OnGraph):
 
     def clustered(self, state: LassoState) -> tuple[Float[np.ndarray, "nodes d"], Int[np.ndarray, " nodes"]]:
         """The mean model of each node's cluster, and the number of that cluster."""
-        v = np.asarray(state.replicas)
-        labels = components(len(v), np.asarray(self.edges(len(v))[0]).T[np.asarray(state.admm.have_met)])
+        v, have_met = (np.asarray(whole(a)) for a in (state.replicas, state.admm.have_met))
+        labels = components(len(v), np.asarray(self.edges(len(v))[0]).T[have_met])
         sums = np.zeros(v.shape)
         np.add.at(sums, labels, v)
         return (sums[labels] / np.bincount(labels)[labels, None]).astype(v.dtype), labels
@@ -248,7 +249,7 @@ class NetworkLasso(OnGraph):
         if not state.done:
             return ""
         (v, labels), pulls = self.clustered(state), np.zeros(state.replicas.shape)
-        np.add.at(pulls, np.asarray(self.edges(len(v))[0]), np.asarray(state.admm.rho * state.admm.u))
+        np.add.at(pulls, np.asarray(self.edges(len(v))[0]), np.asarray(whole(state.admm.rho * state.admm.u)))
         return lower_value(problem, v, _parts(problem, state.x)[1], pulls, labels)
 
     def restored(self, models: PyTree) -> PyTree:

@@ -164,6 +164,10 @@ class Sharded(Problem):
         places, size = jnp.arange(self.largest), self.size_of(own)
         return Batch(self.rows_of(own, jnp.minimum(places, size - 1)), (places < size) / jnp.asarray(size, float))
 
+    def read_batches(self, own: PyTree, steps: int, key: Array) -> Batch | None:
+        """The stacked batches for so many local steps, if a loader has made them; None where workers draw rows."""
+        return None
+
     def losses(self, x: PyTree, batch: PyTree) -> Float[Array, " rows"]:
         """The loss of each row."""
         key, statistics = self.mode or (None, None)

@@ -33,6 +33,7 @@ __all__ = [
     "as_clients",
     "columns",
     "dirichlet_split",
+    "finite_mean",
     "hold_out",
     "inputs_of_layers",
     "is_finite",
@@ -154,10 +155,7 @@ class Clients(Sharded):
         return mean_statistics(jax.lax.map(lambda own: self.local_statistics(x, own), data), weights)
 
     def value(self, x: PyTree) -> Float[Array, ""]:
-        values = self.values(x)
-        weights = jnp.where(jnp.isfinite(values), self.weights, 0).astype(values.dtype)
-        total = jnp.sum(weights * jnp.where(weights > 0, values, 0))
-        return jnp.where(2 * jnp.sum(weights) >= 1, total / jnp.sum(weights), jnp.nan)
+        return finite_mean(self.values(x), self.weights)
 
     def measure(self, x: PyTree) -> dict[str, Float[Array, ""]]:
         return {"value": self.value(x)}
@@ -181,6 +179,13 @@ class SealedClients(Clients):
 
     def measure(self, x: PyTree) -> dict[str, Float[Array, ""]]:
         return {"model_norm": trees.norm(x)}
+
+
+def finite_mean(values: Float[Array, " clients"], weights: Float[Any, " clients"]) -> Float[Array, ""]:
+    """The weighted mean of the values that are finite; NaN if these have less than half of the weight."""
+    weights = jnp.where(jnp.isfinite(values), weights, 0).astype(values.dtype)
+    total = jnp.sum(weights * jnp.where(weights > 0, values, 0))
+    return jnp.where(2 * jnp.sum(weights) >= 1, total / jnp.sum(weights), jnp.nan)
 
 
 def layers(problem: Sharded, x: PyTree) -> list[Layer]:
@@ -230,7 +235,9 @@ def shares(weights: Any, sizes: np.ndarray) -> np.ndarray:
     return weights / weights.sum()
 
 
-def as_clients(clients: Any, argument: str = "clients", like: PyTree = None) -> list[PyTree]:
+def as_clients(
+    clients: Any, argument: str = "clients", like: PyTree = None, *, is_numbered: bool = True
+) -> list[PyTree]:
     """The data of all clients as NumPy arrays in the precision of the run, in the form of the first or of `like`.
 
     **Raises:** `InputError` as `Clients`.
@@ -238,15 +245,16 @@ def as_clients(clients: Any, argument: str = "clients", like: PyTree = None) -> 
     if not isinstance(clients, list | tuple) or not clients:
         got = "none" if isinstance(clients, list | tuple) else trees.describe(clients)
         raise InputError(argument, got, "a list with the arrays of each client, such as [(X1, y1), (X2, y2)]")
-    found = [_examples(f"{argument}[{i}]", own) for i, own in enumerate(clients)]
+    labels = [f"{argument}[{i}]" if is_numbered else argument for i in range(len(clients))]
+    found = [_examples(label, own) for label, own in zip(labels, clients, strict=True)]
     names = columns(clients[0] if like is None else like)
     like = found[0] if like is None else _examples("clients[0]", like)
     for i, own in enumerate(found):
         if _form(own) != _form(like):
             expected = f"the form of clients[0], {_shapes(like)}, with any number of rows"
-            raise InputError(f"{argument}[{i}]", _shapes(own), expected)
+            raise InputError(labels[i], _shapes(own), expected)
         if names and (theirs := columns(clients[i])) and theirs != names:
-            raise InputError(f"{argument}[{i}]", f"the columns {theirs}", f"those of clients[0], in order: {names}")
+            raise InputError(labels[i], f"the columns {theirs}", f"those of clients[0], in order: {names}")
     return found
 
 

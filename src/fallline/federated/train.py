@@ -33,6 +33,7 @@ from .clients import Clients, SealedClients, as_clients, hold_out, is_finite, le
 from .conditioning import conditioned, sample_of
 from .local import fed_avg
 from .networks import UserModel
+from .streams import Loaders, has_loaders
 from .trained import FAILED, Trained, mean_of, named, privacy_caveats
 from .variables import Variables
 
@@ -48,7 +49,7 @@ def train(
     *,
     rounds: int = 100,
     batch_size: int | None = 32,
-    held_out: float | Sequence[PyTree] = 0.2,
+    held_out: float | Sequence[PyTree] | None = None,
     weights: Any = None,
     key: Any = None,
     evaluate: bool | None = None,
@@ -61,14 +62,16 @@ def train(
     - `loss`: `loss(x, batch) -> losses` of shape `(rows of the batch,)`. With a third parameter `key` it gets a new key
       for each local step. With an `equinox.nn.State` in `x0` it returns `(losses, state)`.
     - `x0`: any pytree of floating arrays, or a model of Equinox, Flax NNX or PyTorch, which may be in training mode.
-    - `clients`: a list with one pytree of arrays for each client, such as `(X, y)`, of any lengths.
+    - `clients`: a list with one pytree of arrays for each client, such as `(X, y)`, of any lengths. Or one
+      with a loader for each client: an iterable of such batches other than a list, such as a PyTorch `DataLoader`.
     - `method`: one of `fallline.federated` or `fallline.distributed`; by default `fed_avg()`. If it is given no step
       size, the columns may have any units: a change of variables and the step size are measured from the clients' data
       (`fallline.federated.conditioning`), except for a private method. Numbers that you give are used as they are.
     - `rounds`: the step limit.
     - `batch_size`: the examples that a client draws for a gradient, with replacement; None for all of them.
+      Loaders make their own batches.
     - `held_out`: the share of each client's rows that is kept for testing, the same rows for every key; or a list like
-      `clients` with rows for testing.
+      `clients` with rows for testing. By default 0.2, and nothing for loaders, which take no share.
     - `weights`: as for `Clients`. By default `"size"`, or `"equal"` for methods that know no weights.
     - `key`: of `jax.random`, or a seed. By default 0; for a private method, a secret one from the operating system.
     - `evaluate`: whether losses are computed, for the history and on the held-out rows. By default they are, except
@@ -92,7 +95,14 @@ def train(
     loss, x, rebuild = user.loss, user.x, user.rebuild
     is_secret = key is None and method.is_private and not is_seeded(options.get("checkpoint"))
     key = secret_key(options.get("checkpoint")) if is_secret else check_key(0 if key is None else key, "train")
-    training, testing = _divided(clients, held_out)
+    loaders, streamed = None, ()
+    if has_loaders(clients):
+        loaders = Loaders(clients, method, options.get("checkpoint"))
+        clients, batch_size = loaders.sample, loaders.rows
+        training, testing = loaders.sample, loaders.held_out(held_out)
+        weights, streamed = loaders.weights(default_weights(method, weights), is_default=weights is None)
+    else:
+        training, testing = _divided(clients, 0.2 if held_out is None else held_out)
     is_sound = np.array([is_finite(own) for own in zip(training, testing, strict=True)])
     weights = shares(default_weights(method, weights), np.array([length(own) for own in training]))
     if not (isinstance(method, Federation) and weights[is_sound].any()):
@@ -117,7 +127,7 @@ def train(
     if isinstance(solver, Method):
         posed, start, solver = solver.prepared(posed, start, rounds)
     options.setdefault("every", 10)
-    run = loop.run(posed, start, solver, steps=rounds, key=key, **options)
+    run = loop.run(loaders.stream(posed) if loaders else posed, start, solver, steps=rounds, key=key, **options)
     answer = Answer(run.state.x, None, run.state)
     if isinstance(solver, Method):
         solver = with_array_numbers(solver, trees.real_dtype(x))
@@ -160,9 +170,9 @@ def train(
         history=run.history,
         calls=suited.calls + run.calls + jax.tree.map(np.subtract, answer.state.calls, run.state.calls),
         state=answer.state,
-        remarks=(*answer.remarks, *caveats, *suited.remarks),
+        remarks=(*answer.remarks, *caveats, *suited.remarks, *streamed),
         shortfalls=lacks,
-        doubts=(*answer.warnings, *doubts),
+        doubts=(*answer.warnings, *doubts, *(run.warnings if loaders else ())),
         baseline=None if np.isnan(constant).all() else mean_of(constant),
         variables=variables,
         is_evaluated=is_evaluated,
