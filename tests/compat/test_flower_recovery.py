@@ -119,6 +119,17 @@ def test_a_private_round_is_not_asked_twice(grid, tmp_path):
     assert again.exchanges == 4 and "ε = 3 " in str(fit) and "covers all that leaves a client" in str(fit)
 
 
+def test_the_error_of_a_private_node_stays_there(grid, caplog):
+    def load(context):
+        raise ValueError("cannot parse the blood pressure '187'")
+
+    apps = fl.compat.flower.apps(fl.distributed.diff2(), loss, START, load, cache=None)
+    grid.client, grid.after = apps.client, 0
+    with pytest.raises(fl.RunError, match="its own log says why") as raised:
+        apps.server(grid, None)
+    assert "187" not in str(raised.value) and "'187'" in caplog.text
+
+
 @pytest.mark.release
 def test_ferret_sends_seeds_and_coefficients_down_and_a_restarted_node_catches_up(grid):
     def wide(x, rows):

@@ -143,8 +143,14 @@ def apps(
             reply = answer(agreed, load(context), letter, kept, lambda model: on_node(context, model))
             if letter.words["kind"] in ("start", "ask"):
                 _remember(context.state, file, kept)
-        except FalllineError as error:
-            reply = Letter({"error": str(error)})
+        except Exception as error:
+            if method.is_private:  # the text of an error may quote a record
+                log.exception("this node cannot answer")
+                reply = Letter({"error": "it failed, and its own log says why"})
+            elif isinstance(error, FalllineError):
+                reply = Letter({"error": str(error)})
+            else:
+                raise
         reply.words["place"] = None if place is None else int(place)
         return Message(RecordDict(_records(reply)), reply_to=message)
 

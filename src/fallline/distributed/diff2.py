@@ -29,7 +29,8 @@ is asked for. The privacy does not cover:
 - losses that you ask for, the `value` of a result of `minimize`, and checkpoints, which are as secret as the data;
 - tuning: every further run on the same data spends its own ε;
 - the clients' sizes, and whether their data are finite;
-- the server, unless `noise_by="each"`, which is the default on real machines.
+- the server, unless `noise_by="each"`, which is the default on real machines. A node then answers each round of a run
+  once, but it joins any new run that the server begins.
 
 Departures: the result is the last iterate. The account is exact for K = 1. The noise of the local steps is a
 reconstruction; they clip with C₂, and their account assumes that the same client is chosen every time. The gradients of

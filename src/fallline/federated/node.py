@@ -27,7 +27,8 @@ _LOST = Letter({"error": "it has lost its state", "is_lost": True})
 def answer(agreed: Agreement, data: PyTree, letter: Letter, kept: dict[str, Letter], use: Callable[..., Any]) -> Letter:
     """A node's answer. `kept` is all that it has from earlier letters; at the end it calls `use` with its model.
 
-    **Raises:** `InputError` for data that are not finite, or do not fit the loss.
+    **Raises:** `InputError` for data that are not finite, do not fit the loss, or have another number of rows than the
+    server says; and with a private method, for a request that does not follow those that were answered.
     """
     (data,), names, words = as_clients([data], "load"), columns(data), letter.words
     inputs.check_finite("load", data)
@@ -57,6 +58,9 @@ class _Node:
         self.agreed, self.kept, self.use, roster = agreed, kept, use, kept["roster"].words
         self.number, (training, testing) = np.int32(roster["number"]), hold_out(data, agreed.held_out, roster["number"])
         self.party, self.rows = Party(agreed, training, roster["sizes"]), testing if agreed.held_out else training
+        if not 0 <= self.number < len(sizes := roster["sizes"]) or sizes[self.number] != length(training):
+            expected = f"as many as the server counts for client {self.number} among {sizes}, at every call"
+            raise InputError("load", f"{length(training)} rows for training", expected)
 
     def start(self, letter: Letter) -> Letter:
         party, name = self.party, f"memory {letter.words['taken']}"
@@ -72,6 +76,8 @@ class _Node:
     def ask(self, letter: Letter) -> Letter:
         words, party = letter.words, self.party
         request, like = party.requests(words["part"])[words["request"]]
+        if party.method.is_private:
+            self._spend(words["round"], words["request"])
         if not request.is_replayed:
             message = letter.read(request.message)
         elif self.kept["replica"].words["version"] < words["since"]:
@@ -98,6 +104,13 @@ class _Node:
             statistics = self._statistics(model)
         self.use(user.export(model, statistics))
         return Letter({"loss": self._loss(model, statistics), "is_personal": personal is not None})
+
+    def _spend(self, round_: int, request: int) -> None:
+        """ε pays for one reply to each request of each round."""
+        last = self.kept.get("spent", Letter({"last": [0, -1]})).words["last"]
+        if [round_, request] <= last or request < 0:
+            raise InputError("round", round_, "a later one: a private method answers each request once")
+        self.kept["spent"] = Letter({"last": [round_, request]})
 
     def _client(self, words: dict[str, Any]) -> tuple[Any, PyTree]:
         one = jax.eval_shape(lambda table: jax.tree.map(lambda a: a[0], table), self.party.shapes.clients)
