@@ -12,7 +12,7 @@ import numpy as np
 from jaxtyping import PyTree
 
 from ..core import inputs
-from ..core.errors import guard
+from ..core.errors import InputError, guard
 from ..core.host_calls import host_errors
 from ..distributed.federation import Request, client_of
 from .agreement import Agreement, Letter, Party, form_of
