@@ -127,7 +127,9 @@ def train(
     if isinstance(solver, Method):
         posed, start, solver = solver.prepared(posed, start, rounds)
     options.setdefault("every", 10)
-    run = loop.run(loaders.stream(suited.problem) if loaders else posed, start, solver, steps=rounds, key=key, **options)
+    run = loop.run(
+        loaders.stream(suited.problem) if loaders else posed, start, solver, steps=rounds, key=key, **options
+    )
     answer = Answer(run.state.x, None, run.state)
     if isinstance(solver, Method):
         solver = with_array_numbers(solver, trees.real_dtype(x))
