@@ -62,3 +62,20 @@ def test_an_example_prints_what_it_shows(name, tmp_path, monkeypatch):
     finally:
         jax.config.update("jax_enable_x64", has_float64)
     assert outcome.attempted and not outcome.failed, "".join(report)
+
+
+def undocumented(function):
+    """The parameters that the docstring does not name before its example."""
+    text = function.__doc__.partition("**Example")[0]
+    return [name for name in inspect.signature(function).parameters if not re.search(rf"`\**{name}\b", text)]
+
+
+def test_every_top_level_function_has_an_example_and_documents_its_parameters_and_result():
+    functions = [thing for name in fallline.__all__ if inspect.isfunction(thing := getattr(fallline, name))]
+    assert fallline.minimize in functions
+    assert {f.__name__: undocumented(f) for f in functions if undocumented(f)} == {}
+    assert [f.__name__ for f in functions if not example_of(f) or "**Returns:**" not in f.__doc__] == []
+
+
+def test_every_method_documents_the_parameters_of_its_main_function():
+    assert {name: missing for name, row in catalog().items() if (missing := undocumented(row.load()))} == {}

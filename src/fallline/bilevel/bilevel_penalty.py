@@ -13,7 +13,7 @@ The double loop follows y and z by T steps, which may be held near where they be
     y ← (1 − β) y + β w,   z ← (1 − β) z + β u
     x ← Π_X(x − α (∇_x f(x, w) + (∇_x g(x, w) − ∇_x g(x, u)) / σ))
 
-The single loop takes one such step of each, with estimates by recursive momentum in the place of the gradients.
+The single loop takes one such step of each, with estimates by recursive momentum instead of the gradients.
 
 | paper        | here                                        |
 |--------------|---------------------------------------------|
@@ -294,6 +294,8 @@ def bilevel_penalty(
 
     A step takes T + 1 gradients of f and 2 T + 2 of g. The state has `hypergradient_norm`, ‖∇ψ_σ‖, which can be
     recorded.
+
+    **Returns:** a solver for `minimize`.
 
     **Raises:** `InputError` for values out of range.
 

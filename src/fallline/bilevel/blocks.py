@@ -33,7 +33,7 @@ class BilevelBlocks(Bilevel):
     - `batch_size`: rows of a block's minibatch, drawn uniformly with replacement; None takes all.
     - `x_set`: a convex set with a projection.
 
-    The measures are `value`, the mean of f, and `lower_gradient_norm`, the root mean square of ‖∇_y g_i‖. A call of an
+    The metrics are `value`, the mean of f, and `lower_gradient_norm`, the root mean square of ‖∇_y g_i‖. A call of an
     oracle is that of one block.
 
     **Raises:** `InputError` for functions that are none, and data that do not share their first two axes.

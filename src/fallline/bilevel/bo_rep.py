@@ -9,7 +9,7 @@ that grow with its gradient, as with recurrent networks. Only the direction of t
     m ← β m + (1 − β) (∇_x f(x, y) − ∇²_xy g(x, y) z)
     x ← x − η m / ‖m‖
 
-z follows the solution of a linear system, with which ∇Φ = ∇_x f − ∇²_xy g · z. Each line draws its own minibatches.
+z follows the solution of a linear system, with which ∇Φ = ∇_x f − ∇²_xy g · z. Each line samples its own minibatches.
 
 | paper        | here                                      |
 |--------------|-------------------------------------------|
@@ -219,6 +219,8 @@ def bo_rep(
 
     A step takes 2 gradients of f, 2 products with second derivatives of g, and on average N/I gradients of g. The run
     ends at its step limit. The state has `hypergradient_norm`, that of the averaged gradient, which can be recorded.
+
+    **Returns:** a solver for `minimize`.
 
     **Raises:** `InputError` for values out of range; with the problem, for a set of y.
 

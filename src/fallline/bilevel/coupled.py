@@ -1,4 +1,4 @@
-"""Bilevel problems with constraints that tie x and y together: budgets, shares, bounds that are learned.
+"""Bilevel problems with constraints that couple x and y: budgets, proportions, bounds that are learned.
 
 min over (x, y) ∈ C of f(x, y),   y ∈ argmin over y' of { g(x, y') : (x, y') ∈ C }
 """
@@ -33,7 +33,7 @@ class CoupledBilevel(Bilevel):
       it so that its gradients are of order 1.
     - `y_set`: a simple set Y that holds C in its y: bounds that need no multipliers.
 
-    The measures are `value`, which is f(x, y), and `infeasibility`, the distance of the pair from C.
+    The metrics are `value`, which is f(x, y), and `infeasibility`, the distance of the pair from C.
 
     **Raises:** `InputError` for sets without a projection, and a set whose constraints are not known.
     """
@@ -64,14 +64,14 @@ class CoupledBilevel(Bilevel):
         self.both, self.constraint = both, constraint
 
     def excess(self, x: PyTree, y: PyTree) -> Float[Array, " l"]:
-        """h(x, y): at most 0 in C, and 0 where it is an equation."""
+        """h(x, y): at most 0 in C, and 0 for an equality constraint."""
         if self.constraint is None:
             return self.both.excess((x, y))  # type: ignore[attr-defined]
         return jnp.ravel(self._call(self.constraint, x, y, None))
 
     @property
     def equal(self) -> Bool[np.ndarray, " l"] | bool:
-        """Which constraints are equations."""
+        """Which constraints are equalities."""
         return self.both.equal if self.constraint is None else False  # type: ignore[attr-defined]
 
     def lagrangian_gradient(

@@ -1,4 +1,4 @@
-"""Find out which training examples to trust, with a few rows whose labels were checked.
+"""Reweight training examples with noisy labels, by a few rows with trusted labels.
 
 Each example i has a weight σ(x_i) in [0, 1], and the model is a softmax regression W that is trained with them:
 
@@ -74,7 +74,7 @@ class ExampleWeights(Result):
 
     @property
     def quality(self) -> Quality:
-        """`accuracy` beside that without weights."""
+        """`accuracy` compared with that without weights."""
         return Quality("held-out accuracy", self.accuracy, self.plain_accuracy, "no weights", higher_is_better=True)
 
     @property
@@ -116,7 +116,7 @@ def example_weights(X: Any, y: Any, trusted: tuple[Any, Any], *, key: Array | in
 
     **Arguments:**
     - `X`, `y`: the examples, an array of shape (n, d), and their classes, numbers or text.
-    - `trusted`: a pair `(X, y)` of other rows whose classes are right, some of each class; 50 rows are many.
+    - `trusted`: a pair `(X, y)` of other rows whose labels are correct, some of each class; 50 rows are many.
     - `key`: for the minibatches, which are used from 2,048 examples on.
 
     **Returns:** `ExampleWeights`, which prints how many examples are doubted, and whether that helps: the weights are
@@ -125,7 +125,7 @@ def example_weights(X: Any, y: Any, trusted: tuple[Any, Any], *, key: Array | in
     The model is a softmax regression on the columns of X. It fits classes that are nearly linear in them: pixels of
     small pictures, measurements, the features of a network. Columns in different units are scaled to one size.
 
-    Use it for labels that are wrong by habit. On 800 digits with three classes mostly mislabeled, a filter was nearly
+    Use it for systematic label errors. On 800 digits with three classes mostly mislabeled, a filter was nearly
     as good: drop the examples that a model of the trusted rows contradicts, train again, and repeat. For labels that
     are wrong at random `cleanlab` finds more of them, without trusted rows.
 

@@ -167,6 +167,8 @@ def lv_hba(
 
     A step takes 1 gradient of f, 3 of g and h, and a projection onto C. The state has `moved` and `multipliers`.
 
+    **Returns:** a solver for `minimize`.
+
     **Raises:** `InputError` for values out of range.
 
     **Example:** The lower level wants y = 3 but must keep y ≤ x. So y = x, and the upper objective is least at x = 1.

@@ -1,8 +1,8 @@
 """BSVRB: bilevel optimization with many lower-level problems that share x, of which each step visits a few.
 
-Solves min over x of F(x) = (1/m) Σ f_i(x, y_i(x)), y_i(x) = argmin_y g_i(x, y), with strongly convex g_i. A step draws
-I blocks and a minibatch of each. The estimates s_i of ∇_y g_i, and u_i or H_i, follow their moving targets by MSVR, and
-the gradient z of F by STORM (`parts.recursive_momentum`): each sample is used at the last point too.
+Solves min over x of F(x) = (1/m) Σ f_i(x, y_i(x)), y_i(x) = argmin_y g_i(x, y), with strongly convex g_i. A step
+samples I blocks and a minibatch of each. The estimates s_i of ∇_y g_i, and u_i or H_i, follow their moving targets by
+MSVR, and the gradient z of F by STORM (`parts.recursive_momentum`): each sample is used at the last point too.
 
     version 2:  u_i ← MSVR of ∇²_yy g_i v_i − ∇_y f_i,   p_i = v_i          (products with vectors)
     version 1:  H_i ← MSVR of ∇²_yy g_i, at least λ,     p_i = H_i⁻¹ ∇_y f_i    (a matrix for each block)
@@ -317,6 +317,8 @@ def multi_block_bilevel(
     A step evaluates each sampled block at two points: a gradient of f, one of g and a product with second derivatives
     of g, in version 1 as many more products as y_i has numbers. The run ends at its step limit; the state has
     `hypergradient_norm`, ‖z‖, which can be recorded.
+
+    **Returns:** a solver for `minimize`.
 
     **Raises:** `InputError` for values out of range; with the problem, for more blocks than it has.
 

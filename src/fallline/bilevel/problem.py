@@ -39,7 +39,7 @@ class Bilevel(Problem):
       more rows than that uses all of them. With None the problem is deterministic.
     - `x_set`, `y_set`: convex sets X and Y with a projection, such as `Box(0, 1)` of `fallline.parts.prox`.
 
-    The measures are `value`, which is f(x, y), and `lower_gradient_norm`, the norm of ∇_y g(x, y); with a set Y it is
+    The metrics are `value`, which is f(x, y), and `lower_gradient_norm`, the norm of ∇_y g(x, y); with a set Y it is
     that of y − Π_Y(y − ∇_y g(x, y)). A point is feasible where the second one is 0. Both are computed with all data.
 
     Calls of the oracles are counted by level: `upper_gradient`, `lower_gradient`, and `lower_product` for a product of

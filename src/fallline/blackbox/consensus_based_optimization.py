@@ -7,7 +7,7 @@ with their distance from it:
     c_α(V) = Σᵢ wᵢ vᵢ / Σᵢ wᵢ,   wᵢ = exp(−α E(vᵢ))
     vᵢ ← vᵢ − λ Δt (vᵢ − c) + σ √Δt D(vᵢ − c) ξᵢ,   ξᵢ ~ N(0, I)
 
-with D(u) = diag(|u|), or ‖u‖ I where the noise is isotropic. Consensus hopping draws the whole cloud anew each time:
+with D(u) = diag(|u|), or ‖u‖ I where the noise is isotropic. Consensus hopping resamples all particles in each step:
 
     x ← c_α(V),   vᵢ = x + σ̃ ξᵢ
 
@@ -254,6 +254,8 @@ def consensus_based_optimization(
     it has a convex one (`simulator(fn, within=Box(0, 1))`). Nothing here can tell a global minimum from another one:
     compare runs with several keys.
 
+    **Returns:** a solver for `minimize`.
+
     **Raises:** `InputError` for values out of range; a warning where the noise is so large that the cloud grows.
 
     **Example:** Rastrigin's function has a local minimum near every integer point. This one has its global minimum at
@@ -292,7 +294,7 @@ def consensus_based_optimization(
 def consensus_hopping(
     spread: float = 0.5, *, particles: int = 200, alpha: float = 100.0, cooling: float = 1.0
 ) -> ConsensusHopping:
-    """Consensus hopping (Riedl et al. 2023): each cloud is drawn anew around the last consensus; needs a PRNG `key`.
+    """Consensus hopping (Riedl et al. 2023): the particles are resampled around the last consensus; needs a PRNG `key`.
 
     **Arguments:** `spread` — σ̃, in the units of x; `cooling` — at most 1; σ̃ is multiplied, and α divided, by it at
     each step; `particles`, `alpha` — as for `consensus_based_optimization`.

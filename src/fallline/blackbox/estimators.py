@@ -1,4 +1,4 @@
-"""Gradients and Hessian products from function values: differences along random directions.
+"""Gradients and Hessian–vector products from function values: finite differences along random directions.
 
 The objective is F(x, ξ), and its Gaussian smoothing f_ν(x) = E F(x + ν u, ξ) with u ~ N(0, I). Unbiased estimates of
 the derivatives of f_ν, each the mean over independent directions u and samples ξ:
@@ -126,9 +126,10 @@ def forward_differences(directions: int = 100, radius: float | None = None) -> D
 
     **Arguments:**
     - `directions`: m, over which the estimate is a mean.
-    - `radius`: ν, in the units of x; by default 5e-3 in float32 and 6e-6 in 64, times the largest entry of x if that is
-      above 1; within a set at most a tenth of its width. In a box whose sides differ much, or that is far from 0, each
-      coordinate has its own, by its side. Where the function has steps or noise of its own, take it larger than those.
+    - `radius`: ν, in the units of x; by default 5e-3 in float32 and 6e-6 in float64, times the largest entry of x if
+      that is above 1; within a set at most a tenth of its width. In a box whose sides differ much, or that is far from
+      0, each coordinate has its own, by its side. Where the function has steps or noise of its own, take it larger than
+      those.
 
     **Raises:** `InputError` for values out of range.
     """

@@ -1,4 +1,4 @@
-"""Problems of which only values are known: a simulation, a game, a service that answers."""
+"""Derivative-free problems: a simulation, a game, an external service."""
 
 from __future__ import annotations
 
@@ -99,8 +99,8 @@ def simulator(fn: Callable[..., Any], *, within: Any = None, noisy: bool = False
     - `within`: the set of allowed points, such as `fallline.parts.prox.Box(0, 1)`; by default all are.
     - `noisy`: the function is `fn(x, key)`, and its noise depends on the key of `jax.random` alone, so that two points
       can share a sample. Records show the value on one sample, always the same.
-    - `numpy`: the function is not written in JAX. It gets `x` as 64-bit NumPy arrays, and an integer as the seed of its
-      noise in the place of the key. It must not call JAX.
+    - `numpy`: the function is not written in JAX. It gets `x` as float64 NumPy arrays, and an integer as the seed of
+      its noise instead of the key. It must not call JAX.
 
     **Raises:** `InputError` for anything but a function, a set and flags; a run raises it where the function fails.
     """

@@ -43,11 +43,12 @@ class Found(Result):
     **Fields:**
     - `x`, `value`: the point, float64 of shape `(d,)`, and the simulator's answer there.
     - `agreeing`, `runs`: how many of the independent runs, this one included, ended as low; or within 1% of the bounds'
-      distance of `x` in every coordinate, and within 1% of its value.
+      distance of `x` in every variable, and within 1% of its value.
     - `ends`, `values`: the lowest point of each run, of shape `(runs, d)`, and its value.
     - `calls`: how often the simulator was called; `undefined`: how often it answered NaN.
     - `seconds`: the wall time.
-    - `status`: converged if most runs agree, which is `success`; `quality`: the value beside that of a random point.
+    - `status`: converged if most runs agree, which is `success`; `quality`: the value compared with that of a random
+      point.
     """
 
     x: Float[np.ndarray, " d"]
@@ -94,13 +95,13 @@ def search(
     key: int = 0,
     progress: bool | str = "auto",
 ) -> Found:
-    """Find the lowest value of a function between bounds, without derivatives; it may have many minima, kinks, jumps.
+    """Find the lowest value of a function between bounds, without derivatives; it may have many minima and jumps.
 
     **Arguments:**
     - `value`: `value(x)` returns a real number for a vector, NaN where there is none. A function that answers with a
       JAX array is compiled, and called for many points at once; any other gets one float64 vector at a time.
-    - `lower`, `upper`: finite bounds, a number for each coordinate; one of them may be a single number for all.
-    - `calls`: about how often the function may be called, 5,000 times for each coordinate by default. More calls find
+    - `lower`, `upper`: finite bounds, a number for each variable; one of them may be a single number for all.
+    - `calls`: about how often the function may be called, 5,000 times for each variable by default. More calls find
       better minima.
     - `runs`: the number of independent runs that share them.
     - `key`: the seed of the random numbers.

@@ -183,6 +183,8 @@ def zeroth_order_cg(step_size: float | None = None, *, estimator: Differences = 
 
     `record=("value", "gap")` shows how far from a solution the run is, as far as the estimates tell.
 
+    **Returns:** a solver for `minimize`.
+
     **Raises:** `InputError` for values out of range; a run raises it for an initial point outside of the set.
 
     **Example:** The point of the unit square nearest to (2, 0.3), from function values alone.
@@ -248,7 +250,7 @@ def paper_schedule(
     noise: float = 0.0,
     distance: float = 1.0,
 ) -> dict[str, Any]:
-    """The paper's settings for N steps, as keyword arguments of the method. They ask for very many directions.
+    """The paper's settings for N steps, as keyword arguments of the method. They require very many directions.
 
     **Arguments:** `method` — `"non-convex"` or `"convex"` for `zeroth_order_cg`, `"projected"` or `"accelerated"`;
     `dimension` d; `smoothness` L; `gradient_bound` ≥ ‖∇f‖ on the set; `noise` σ, the standard deviation of the gradient

@@ -151,7 +151,7 @@ def cubic_step(g: Float[Array, " n"], hessian: Float[Array, "n n"], lipschitz: A
 def zeroth_order_sgd(step_size: float, *, estimator: Differences = _ONE) -> ZerothOrderSGD:
     """Zeroth-order SGD (Balasubramanian and Ghadimi 2018, Algorithm 5); needs a PRNG `key`.
 
-    **Arguments:** `step_size` — γ, about 1/(4 L s log d) where s of d coordinates matter, 1/(4 L (d + 4)) where all do;
+    **Arguments:** `step_size` — γ, about 1/(4 L s log d) where s of d variables matter, 1/(4 L (d + 4)) where all do;
     `estimator` — by default one direction a step, for two values.
 
     Points stay in the problem's set, if it has one.
@@ -193,7 +193,7 @@ def zeroth_order_cubic_newton(
     It leaves strict saddles, and needs a PRNG `key`.
 
     **Arguments:** `hessian_lipschitz` — M, the Lipschitz constant of the Hessian; `estimator`, `curvature` — those of
-    the gradient and of the Hessian, which needs many more directions than there are coordinates.
+    the gradient and of the Hessian, which needs many more directions than there are variables.
 
     **Raises:** `InputError` for values out of range.
     """

@@ -351,7 +351,9 @@ def _tangents(prepared: Prepared) -> np.ndarray:
 
 
 def escape(certificate: Certificate) -> PyTree:
-    """The point with a lower value that the certificate has found.
+    """The point with a lower value that the certificate has found, along negative curvature at a saddle.
+
+    **Arguments:** `certificate` — a result of `certify`.
 
     **Returns:** `x + step · direction`, in the form of the certified point; its value is lower by
     `certificate.decrease`. Of a PyTorch module it is a copy.

@@ -64,9 +64,9 @@ def fit(
         Names of columns are data, all other names are parameters. `signal = …` says which column is fitted; by default
         it is y, or the first column of numbers that the formula does not use. Quote a name with signs: 'Temp-C'.
     sigma
-        The column with the standard errors of the fitted one, in its units.
+        The column with the measurement uncertainties of the fitted one, in its units.
     start
-        Where parameters start, such as a=1,b=0.5. The others start at many places.
+        Initial values of parameters, such as a=1,b=0.5. Those of the others are found by a multistart search.
     lower
         Lower bounds of parameters, such as a=0,b=0.
     upper
@@ -74,7 +74,7 @@ def fit(
     parameters
         Names that are parameters although they look like a constant or a misspelled column, such as e,X.
     time_unit
-        The unit in which dates are counted. By default days, or hours or seconds for a short record.
+        The unit in which dates are counted. By default days, or hours or seconds for a short time series.
     time_origin
         The date that counts as 0, such as 2024-01-01. By default the earliest one.
     out

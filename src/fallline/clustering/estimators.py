@@ -300,7 +300,7 @@ class TransductiveFewShot(ClassifierMixin, BaseEstimator):
         return self
 
     def predict_proba(self, X: Any) -> Float[np.ndarray, "n classes"]:
-        """How sure each class is for new points: one more update, with the nearest points of the training data."""
+        """Class probabilities of new points: one more update, with the nearest points of the training data."""
         check_is_fitted(self)
         compared = self._compared(_points(self, X)) + self._shift
         costs = cdist(compared, self._prototypes, "sqeuclidean")

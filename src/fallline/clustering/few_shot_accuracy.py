@@ -1,4 +1,4 @@
-"""How many labels of `transductive_few_shot` are right, judged by the few that are known."""
+"""The accuracy of `transductive_few_shot`, cross-validated on the few known labels."""
 
 from __future__ import annotations
 

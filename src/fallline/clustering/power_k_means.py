@@ -151,6 +151,8 @@ def power_k_means(s0: float = -1.0, *, eta: float = 1.05, anneal_every: int = 1,
     A step is one pass over the data, counted as one gradient: the distances of the new centers give
     their value, gradient and surrogate, and the next update. The run ends by the method's own test.
 
+    **Returns:** a solver for `minimize`.
+
     **Raises:** `InputError` for values out of range.
 
     **Example:** Three clusters around 0, 5 and 10, with all initial centers in the first one.

@@ -66,8 +66,8 @@ def simple_binary_classification(
     - `offsets`: whether hyperplanes go through random points; by default all go through the mean of the data.
     - `class_weight`: "balanced" counts relative to the sizes of the classes; or a dictionary of weights.
     - `stages`: with more than one, the scores of each stage are the data of the next.
-    - `standardize`: whether each column counts in units of its own spread; by default if their units seem to differ.
-      Outliers do not move the center.
+    - `standardize`: whether each column counts in units of its own standard deviation; by default if their units seem
+      to differ. Outliers do not move the center.
     - `random_state`: a seed, or a `RandomState` of NumPy.
 
     **Returns:** a fitted `SimpleBinaryClassifier`, an estimator of scikit-learn: `predict`, `transform`, `score`.

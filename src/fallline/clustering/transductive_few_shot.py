@@ -27,7 +27,7 @@ and the factor ½ of the energy is missing there. Labeled points keep their clas
 the start alone.
 
 Use it for features of a trained network, where the classes are groups. Distances are those of directions from the
-center; with `directions=False` of the points themselves, in units of their spread.
+center; with `directions=False` of the points themselves, in units of their standard deviation.
 """
 
 from __future__ import annotations
@@ -64,8 +64,8 @@ class FewShot(Result, eqx.Module):
     to 1; `prototypes`, of shape (classes, d), as the features were compared: centered and scaled; `energy`, at the end;
     `steps`, how often the prototypes were moved; `is_settled`, whether the energy had come to rest. `x` is the labels.
 
-    The scores can be confident where the features say nothing of the classes: `few_shot_accuracy` estimates how many
-    labels are right.
+    The scores can be confident where the features say nothing of the classes: `few_shot_accuracy` estimates the
+    accuracy.
     """
 
     labels: Int[Array, " n"]
@@ -85,7 +85,7 @@ class FewShot(Result, eqx.Module):
 
     @property
     def quality(self) -> Quality | None:
-        """How sure the labels are on average, beside equal scores."""
+        """The mean confidence of the labels, compared with that of equal scores."""
         if is_traced(self.scores) or self.scores.ndim > 2:
             return None
         sure = float(np.mean(np.max(self.scores, axis=1)))
@@ -128,11 +128,13 @@ def transductive_few_shot(
       that of `X`.
     - `directions`: whether features are compared by their directions from the center.
     - `corrected`: whether the unlabeled points are moved to have the mean of the labeled ones.
-    - `standardize`: whether each column counts in units of its own spread; by default if their units seem to differ
-      and no `center` is given.
+    - `standardize`: whether each column counts in units of its own standard deviation; by default if their units seem
+      to differ and no `center` is given.
     - `steps`: the maximum number of steps.
 
     It can be used under `jit` and `vmap`, there with `classes`. A traced `X` or `center` is taken as it is.
+
+    **Returns:** a `FewShot` with the labels and scores of all points.
 
     **Raises:** `InputError` for data and numbers that cannot be used, and a class without a labeled point.
 

@@ -28,8 +28,8 @@ units, so that they do not pass for solved. `inner="lu"` solves the system exact
 dependent rows, as the authors' does. The line search allows for the rounding errors of M.
 
 Use it for equality constraints alone, in float64. It needs the dense Hessian, so a few thousand variables are the
-limit. It may end at a saddle along the constraints, or at a maximum. For equations `fallline.minimize` begins with it
-by default, and continues with another method where it finds no minimum.
+limit. It may end at a saddle along the constraints, or at a maximum. For equality constraints the compiled form of
+`fallline.minimize` begins with it by default, and continues with another method where it finds no minimum.
 """
 
 from __future__ import annotations
@@ -304,6 +304,8 @@ def exact_augmented_lagrangian(
     - `relaxation`: θ, how inexact the solves may be; with `superlinear` it is multiplied by ‖[∇ₓL; c]‖ where that is
       below 1.
     - `armijo`: β, below ½; `growth`: ν, above 1.
+
+    **Returns:** a solver for `minimize`.
 
     **Raises:** `InputError` for numbers outside these ranges, and for a problem that is not `Constrained`. A run
     diverges with a message that names them where constraints depend on each other.

@@ -23,7 +23,8 @@ Source: B. Zhou, F. Chen and Y. Ying, *Stochastic Iterative Hard Thresholding fo
 Optimization*, ICML 2019 (arXiv 1905.03652), Algorithm 1, with the projections of the authors' experiments.
 
 Guarantee: under restricted strong convexity and smoothness the expected error falls linearly to a level that the noise
-determines, for projections with proved factors. Those used here, in the paper's experiments too, have none.
+determines, for projections with proven approximation factors. Those used here, in the paper's experiments too, have
+none.
 
 Departures: η is in units of p/‖A‖², with the Frobenius norm, so that units do not matter; for the paper's matrices this
 is 1. A run that diverges is done again with half the step size, unless one is given. Rows are dealt to blocks at
@@ -36,9 +37,9 @@ a given step size the support stays, and the run has stalled if an exchange woul
 Use it where the non-zeros of a signal are connected: a path, a region of an image, a module of a network. It then needs
 fewer measurements than methods that only know that the signal is sparse; where they are not connected, it fails. The
 columns of A must be nearly orthogonal, apart from their means, as those of a random matrix are. Much of the paper's
-lead over the older methods is due to its step size, at which these diverge. With half of it, they too recover 20 non-
-zeros among 256 from 100 measurements; from 60 this one recovers 6 signals of 10, and they none. Projections run on the
-host, a few milliseconds for hundreds of nodes, so that a pass takes tens of times as long as without a graph.
+lead over the older methods is due to its step size, at which these diverge. With half of it, they too recover 20
+nonzeros among 256 from 100 measurements; from 60 this one recovers 6 signals of 10, and they none. Projections run on
+the host, a few milliseconds for hundreds of nodes, so that a pass takes tens of times as long as without a graph.
 """
 
 from __future__ import annotations
@@ -130,7 +131,7 @@ def graph_sto_iht(
       `rmatvec`. A step with an operator costs two whole products, whatever the block. `y`: the results, of shape (n,).
     - `loss`: `loss(predictions, y)`, a differentiable JAX function that gives each row's loss from `A @ x`, such as
       `optax.sigmoid_binary_cross_entropy`. By default the squared error. `noise` applies only to the default.
-    - `edges`: pairs of the places 0 … p − 1 that are neighbors, integers of shape (edges, 2). None: no graph.
+    - `edges`: pairs of the nodes 0 … p − 1 that are neighbors, integers of shape (edges, 2). None: no graph.
     - `sparsity`: s, the number of non-zeros; the answer has up to a tenth more.
     - `components`: g, the largest number of connected pieces.
     - `key`: a key of `jax.random` or a seed, for the blocks.
@@ -138,7 +139,7 @@ def graph_sto_iht(
     - `batch_size`: the number of measurements in a block, by default s, or all if there are fewer.
     - `step_size`: η in units of p/‖A‖². By default 1, and half as much each time that the run diverges.
     - `pruning`: of the trees, `"gw"` or `"strong"`; see `parts.steiner`.
-    - `noise`: the largest misfit with which a run counts as converged, as a share of that of the mean of y. Above it
+    - `noise`: the largest misfit with which a run counts as converged, as a fraction of that of the mean of y. Above it
       the status is "poor fit".
     - `passes`: the largest number of passes over the data.
 

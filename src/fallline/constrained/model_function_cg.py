@@ -1,7 +1,7 @@
 """Conditional gradients (Frank–Wolfe) with convex models: minimize a nonsmooth function over a convex set.
 
 Solves min f(x) over a convex set C, for f with a convex model f_x that agrees with f at x, and nearby up to second
-order. A step goes towards the minimum of the model in C, so that it stays in C without a projection:
+order. A step goes toward the minimum of the model in C, so that it stays in C without a projection:
 
     y_k ∈ argmin_{y ∈ C} f_{x_k}(y),   Δ_k = f_{x_k}(x_k) − f_{x_k}(y_k)
     γ_k = the first of γ̄, γ̄δ, γ̄δ², … with f(x_k + γ(y_k − x_k)) ≤ f(x_k) − ργΔ_k
@@ -175,6 +175,8 @@ def model_function_cg(
       that tends to 0 is followed down to its rounding errors.
     - `share`: ρ, the least fraction of the predicted decrease; `shrink`: δ, the factor between two steps that are
       tried; `first`: γ̄, the first of them; `searches`: how many are tried.
+
+    **Returns:** a solver for `minimize`.
 
     **Raises:** `InputError` for values out of range; with a problem, where its initial point is outside of the set, and
     where a model oracle leaves the set or finds a point that is worse.

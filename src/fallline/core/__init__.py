@@ -1,1 +1,1 @@
-"""What methods of more than one room need: problems, solvers, the loop, stopping, records, checkpoints."""
+"""The common core of all methods: problems, solvers, the loop, stopping rules, history and checkpoints."""

@@ -47,13 +47,13 @@ class Calls(eqx.Module):
 
     @property
     def oracles(self) -> tuple[str, ...]:
-        """The names in this account: those of `COST`, then others. (JAX sorts the keys of a dictionary.)"""
+        """The names of the counted oracles: those of `COST`, then others. (JAX sorts the keys of a dictionary.)"""
         return (*COST, *(name for name in self.counts if name not in COST))
 
     def cost(self, prices: Mapping[str, float] = COST, minibatch_share: float = 1.0) -> Any:
         """The cost of all calls, in gradients of the full objective.
 
-        **Raises:** `InputError` for an oracle in the account that has no price.
+        **Raises:** `InputError` for a counted oracle that has no cost weight.
         """
         if unpriced := self.counts.keys() - prices.keys():
             raise InputError("prices", ", ".join(prices), f"also {', '.join(sorted(unpriced))}")

@@ -45,19 +45,20 @@ class Certificate:
     - `symmetry_dimension`: the number of directions left out because the objective declares them symmetric;
       `symmetry_residual`: the largest ‖Ht‖/‖H‖ measured on unit tangents t (None without symmetry, and at kinks).
 
-    **Derivatives from differences** (`Oracles`): `gradient_error`, `product_error`: measured errors of the gradient and
-    of a product with a unit vector. Smaller gradients and curvatures count as zero. Both are 0 for exact derivatives.
+    **Finite differences** (`Oracles`): `gradient_error`, `product_error`: measured errors of the gradient and
+    of a Hessian–vector product with a unit vector. Smaller gradients and curvatures count as zero. Both are 0 for exact
+    derivatives.
 
     **Nearby:** `distance`: a minimum is proved to lie within this distance of `x`, by Newton's step (Kantorovich's
-    theorem); None where that was not proved. `smooth_radius`: the approximate distance of the nearest kink of the
-    objective; None where it has no kinks.
+    theorem); None where that was not proved. `smooth_radius`: the approximate distance to the nearest nondifferentiable
+    point (kink); None where the objective has none.
 
-    **Bounds and constraints:** `multipliers`: how fast the objective would fall if a bound or a constraint gave way, by
-    the name of the coordinate or the number of the constraint, for those that the objective pushes against;
-    `infeasibility`: how far the constraints are from being met, relative to their change when each coordinate moves by
+    **Bounds and constraints:** `multipliers`: the Lagrange multipliers of the active bounds and constraints, by the
+    name of the variable or the number of the constraint;
+    `infeasibility`: how far the constraints are from being met, relative to their change when each variable moves by
     its own size (None without constraints).
 
-    **The way out of a saddle:** `direction` (a pytree like `x`, unit norm) and `step`: f(x + step·direction) was
+    **Negative-curvature direction:** `direction` (a pytree like `x`, unit norm) and `step`: f(x + step·direction) was
     measured to be `decrease` below f(x). None where no such direction was found.
     """
 
@@ -101,7 +102,7 @@ class Certificate:
 
     @property
     def held(self) -> str:
-        """The bounds and constraints that the objective pushes against, with their multipliers, in words."""
+        """The active bounds and constraints, with their multipliers, in words."""
         shown = [f"{name} (slope {slope:.2g})" for name, slope in list(self.multipliers.items())[:6]]
         more = len(self.multipliers) - len(shown)
         return ", ".join(shown) + (f" and {more} more" if more > 0 else "")

@@ -23,7 +23,7 @@ __all__ = ["Constrained", "dependent", "traced_constraints"]
 
 
 class Constrained(Problem):
-    """An objective of which only the points count where `c(x)` is 0, or between two limits.
+    """An objective with constraints: `c(x)` must be 0, or between two limits.
 
     **Arguments:**
     - `objective`: a callable `fn(x, *args) -> scalar`, or a `Problem`.
@@ -33,7 +33,7 @@ class Constrained(Problem):
 
     A point is judged by the `value` of f; by the `stationarity` ‖∇f + Gᵀλ‖ with the best multipliers λ, where G is the
     Jacobian of c; and by the `infeasibility`, the distance of c(x) from its limits. The oracle `constraint` gives c and
-    G, for the price of a gradient.
+    G, at the cost of a gradient.
     """
 
     oracles: ClassVar[frozenset[str]] = Problem.oracles | {"constraint"}
@@ -78,7 +78,7 @@ class Constrained(Problem):
 
     @property
     def prices(self) -> Mapping[str, float]:
-        """The common prices, and that of `constraint`: all constraints with their Jacobian."""
+        """The common cost weights, and that of `constraint`: all constraints with their Jacobian."""
         return {**COST, "constraint": 1.0}
 
     @property
@@ -112,13 +112,13 @@ class Constrained(Problem):
         return jax.jacrev(lambda flat: self.constraint(trees.unflatten(flat, x)))(trees.flatten(x))
 
     def lagrangian_gradient(self, x: PyTree, multipliers: Float[Array, " m"]) -> tuple[Array, Array, Array]:
-        """f(x), the violation of the equations and the flat gradient ∇f + Gᵀλ."""
+        """f(x), the constraint violation and the flat gradient ∇f + Gᵀλ."""
         value, gradient = self.value_and_gradient(x)
         found, pull = jax.vjp(lambda flat: self.constraint(trees.unflatten(flat, x)), trees.flatten(x))
         return value, found - jnp.asarray(self.least, found.dtype), trees.flatten(gradient) + pull(multipliers)[0]
 
     def lagrangian_hessian(self, x: PyTree, multipliers: Float[Array, " m"]) -> Float[Array, "n n"]:
-        """∇²f + Σ λᵢ ∇²cᵢ for the flat point: one product for each coordinate."""
+        """∇²f + Σ λᵢ ∇²cᵢ for the flat point: one Hessian–vector product for each variable."""
         product = self.hessian(x)
 
         def pulled(flat: Array) -> Array:
@@ -132,7 +132,7 @@ class Constrained(Problem):
     # bounds alone.
 
     def violation(self, v: Float[Array, " n+s"], like: PyTree) -> Float[Array, " m"]:
-        """h(v): what the constraints differ from their slacks, or from the only value that they may have."""
+        """h(v): by how much the constraints differ from their slacks, or from the only value that they may have."""
         n, places = trees.flat_size(like), jnp.asarray(self.inequalities, jnp.int32)
         wanted = jnp.asarray(self.least, v.dtype).at[places].set(v[n:])
         return self.constraint(trees.unflatten(v[:n], like)).astype(v.dtype) - wanted

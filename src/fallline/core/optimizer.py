@@ -333,7 +333,7 @@ def optimizer(factory: Callable | optax.GradientTransformation, /, **options: An
 
     **Returns:** a solver that needs the oracle `gradient`. Its point is `params` as in a loop by hand, and the slow
     weights for `lookahead`. The average of a schedule-free method is `schedule_free_eval_params(state.inner, x)`. A run
-    refuses `dpsgd`, and an update that needs arguments which it cannot supply.
+    raises an error for `dpsgd`, and for an update that needs arguments which it cannot supply.
 
     **Raises:** `InputError` for an option that the factory does not have, or a learning rate that is
     not positive.

@@ -28,19 +28,19 @@ __all__ = ["Oracles"]
 class Oracles(Declared):
     """An objective given by functions of NumPy arrays: a simulation, another library, code that JAX cannot trace.
 
-    Every solver, `certify` and `sweep` take it. The functions get `x` as 64-bit arrays in the form of `x0`; they must
+    Every solver, `certify` and `sweep` take it. The functions get `x` as float64 arrays in the form of `x0`; they must
     not call JAX.
 
     **Arguments:**
     - `value`: `value(x)` returns a real number, NaN where the objective is not defined.
-    - `gradient`: `gradient(x)` returns arrays like `x`. Without it, each gradient takes two values for each coordinate.
-      For complex arrays it is the derivative by the real parts plus i times that by the imaginary parts.
+    - `gradient`: `gradient(x)` returns arrays like `x`. Without it, each gradient takes two evaluations for each
+      variable. For complex arrays it is the derivative by the real parts plus i times that by the imaginary parts.
     - `hvp`: `hvp(x, v)` returns the product of the Hessian with `v`. Without it, each takes two gradients.
     - `lower_bound`, `symmetry`: as for `Objective`.
 
     Central differences replace what is missing. `certify` measures their errors and counts smaller numbers as zero.
-    Each run begins with a check: it compares the derivatives with differences along a random direction. The objective
-    should have two continuous derivatives, which nothing here can check.
+    Each run begins with a check: it compares the derivatives with finite differences along a random direction. The
+    objective should have two continuous derivatives, which nothing here can check.
 
     **Raises:** `InputError` for anything but functions. A run raises it where a derivative is wrong, where a function
     returns something else than described here, and where it fails.

@@ -50,9 +50,9 @@ class Problem(eqx.Module):
     A subclass defines `value`; it overrides another oracle only where a closed form is faster.
     Arrays among its fields are data: changing their values never recompiles.
 
-    `measures` names the real scalars by which a point is judged, and `measure` computes them. Records, progress,
-    stopping rules and the tests for stalled and diverged runs use them; races compare the first one, where lower is
-    better. `measuring` has the oracle calls of one `measure`. A problem without gradients has the measures
+    `measures` names the metrics, real scalars by which a point is judged, and `measure` computes them. Records,
+    progress, stopping rules and the tests for stalled and diverged runs use them; races compare the first one, where
+    lower is better. `measuring` has the oracle calls of one `measure`. A problem without gradients has the measures
     `("value",)`; one with constraints may add `"infeasibility"`.
     """
 
@@ -120,7 +120,10 @@ class Problem(eqx.Module):
         return kinks_of(self.value, x)
 
     def errors(self, x: PyTree) -> Errors:
-        """The errors of gradient and products at `x`, if they come from differences. Not called by compiled code."""
+        """The errors of gradient and Hessian–vector products at `x`, if they are finite differences.
+
+        Not called by compiled code.
+        """
         return Errors()
 
     def check(self, x: PyTree) -> None:
@@ -179,7 +182,8 @@ class Objective(Declared):
     - `args`: further arguments, any pytree; arrays in it are data.
     - `lower_bound`: a number that the objective never goes below.
     - `symmetry`: `x -> tangents`, a pytree like `x` with a leading axis: directions of invariance.
-    - `smooth`: True says that the objective is smooth although its program has operations with kinks, such as `abs`.
+    - `smooth`: True says that the objective is smooth although its program has nondifferentiable operations, such as
+      `abs`.
     - `is_likelihood`: True says that it is a negative log-likelihood, whose curvature gives the standard errors of the
       parameters.
     """
@@ -278,7 +282,7 @@ class EmpiricalRisk(Declared):
 
     @property
     def prices(self) -> Mapping[str, float]:
-        """The common prices, and that of `component`, the gradient of one example."""
+        """The common cost weights, and that of `component`, the gradient of one example."""
         return {**COST, "component": 1 / self.size}
 
     def value(self, x: PyTree) -> Float[Array, ""]:

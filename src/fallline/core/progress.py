@@ -46,7 +46,7 @@ compile_clock = _CompileClock()
 class Progress:
     """What a callback receives about twice a second.
 
-    `measures` has the problem's measures of the current point by name; `value` and `gradient_norm` are also attributes.
+    `measures` has the problem's metrics at the current point by name; `value` and `gradient_norm` are also attributes.
     They are known already and cost nothing; `point()` copies the point to the host, and `state()` the solver's state.
     `problem` and `solver` are those of the run; they take the point as arrays only: `state().x`.
     """

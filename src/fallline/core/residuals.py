@@ -1,4 +1,4 @@
-"""Least squares: fit a model to data, with errors of the data and losses that forgive outliers."""
+"""Least squares: fit a model to data, with measurement uncertainties and robust losses."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ class Residuals(LeastSquares):
     - `inputs`: what the model is evaluated at, any pytree. Dates become days since the earliest one. Integers become
       floats, unless the model uses them as indices.
     - `targets`: the measured values, real or complex. Masked ones are left out.
-    - `sigma`: the standard errors of the targets: a number, or an array of their shape; or their covariance matrix.
-      Without it all count alike.
+    - `sigma`: the measurement uncertainties of the targets: a number, or an array of their shape; or their covariance
+      matrix. Without it all count alike.
     - `absolute_sigma`: whether `sigma` is in the units of the targets. By default only its ratios matter, and the
       scatter of the data around the model determines the standard errors of the parameters (as in SciPy's `curve_fit`).
-    - `sigma_x`: the standard errors of the inputs, for a curve y(x). The residuals are then the distances of the points
+    - `sigma_x`: the uncertainties of the inputs, for a curve y(x). The residuals are then the distances of the points
       from the curve (orthogonal distance regression).
-    - `loss`: how residuals count: "linear" (least squares); "soft_l1", "huber", "cauchy" or "arctan", under which
-      outliers count less; or "poisson" for counts, which are then fitted by maximum likelihood.
+    - `loss`: how residuals count: "linear" (least squares); "soft_l1", "huber", "cauchy" or "arctan", the robust
+      losses, under which outliers count less; or "poisson" for counts, which are then fitted by maximum likelihood.
     - `loss_scale`: c, the size of residuals from which they count less.
     - `nan_policy`: "omit" leaves out the points with a missing value, and `omitted` counts them.
 
@@ -214,7 +214,7 @@ class Residuals(LeastSquares):
         return traced
 
     def check_predictions(self, leaves: list[Any], x: PyTree) -> None:
-        """Refuse a model whose arrays do not match the targets, and fewer targets than parameters."""
+        """Raise for a model whose arrays do not match the targets, and for fewer targets than parameters."""
         got = ", ".join(trees.describe(a) for a in leaves) or "nothing"
         if self.targets is not None and (len(leaves) != 1 or leaves[0].shape != np.shape(self.targets)):
             raise InputError(

@@ -26,23 +26,24 @@ class Solution(eqx.Module, Result):
     - `x`: the final point, in the form of `x0`; after a divergence the last finite one.
     - `x64`: the same as NumPy arrays in float64, where the default solver has computed in that precision. `x` has
       JAX's precision, which is float32 unless `jax_enable_x64` is set.
-    - `measures`: the problem's measures of that `x`, real scalars by name; `value` and `gradient_norm` are also
+    - `measures`: the problem's metrics at that `x`, real scalars by name; `value` and `gradient_norm` are also
       attributes (None where the problem does not measure them).
     - `status`: how the run ended; `steps`: how many steps it took.
     - `history`: one array for each recorded quantity, and `"step"`, the steps at which they were recorded. Row 0 is the
-      starting point. Of more than 100,000 records at least 50,000 evenly spaced ones are kept, with the last one and
-      the one with the lowest value. Under `jit` the arrays have a fixed length, with NaN after the last record.
+      initial point. Of more than 100,000 records at least 50,000 evenly spaced ones are kept, with the last one and the
+      one with the lowest value. Under `jit` the arrays have a fixed length, with NaN after the last record.
     - `calls`: the number of calls of each oracle, the loop's measurements included. Steps that are repeated after a
       divergence to find the last finite point are not counted.
     - `seconds`, `compile_seconds`: wall time of the whole run, and the part of it spent on tracing and compiling (both
       None under `jit`).
-    - `state`: the solver's last state; `aux`: what the user's function returned beside the value.
-    - `certificate`: what kind of point `x` is; `uncertainty`: how sure the parameters of a fit are. Only the default
-      solver of `minimize` gives them, outside `jit`.
+    - `state`: the solver's last state; `aux`: what the user's function returned with the value.
+    - `certificate`: what kind of point `x` is; `uncertainty`: the standard errors of the parameters of a fit. Only the
+      default solver of `minimize` gives them, outside `jit`.
     - `derivatives`: in words, how the default solver has computed them.
-    - `lanes`: of a sweep what tells its solvers apart, one text for each.
-    - `minima`: of a run from several starts the certificates of the distinct minima, the lowest first.
-    - `success`: whether the run converged; `warnings`: reasons to doubt `x`; `quality`: the final and initial value.
+    - `lanes`: for a sweep, a label for each solver.
+    - `minima`: for a multistart run, the certificates of the distinct minima, the lowest first.
+    - `success`: whether the run converged; `warnings`: reasons why `x` may be unreliable; `quality`: the final and
+      initial value.
     """
 
     x: PyTree
@@ -65,7 +66,7 @@ class Solution(eqx.Module, Result):
 
     @property
     def quality(self) -> Quality | None:
-        """The first of the measures at `x`, beside the same at the initial point; None where that is not known."""
+        """The first metric at `x`, compared with its initial value; None where that is not known."""
         name = next((name for name in ("value", *self.measures) if name in self.measures), None)
         if name is None or name not in self.history or is_traced(self.measures) or np.ndim(self.measures[name]):
             return None

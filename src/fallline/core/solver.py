@@ -49,6 +49,10 @@ class State(eqx.Module):
 def evaluate(problem: Problem, x: PyTree) -> dict[str, Any]:
     """The fields `x`, `value`, `gradient` and `gradient_norm` of a `State`, for the cost of one gradient.
 
+    **Arguments:** `problem` — a `Problem`; `x` — the point.
+
+    **Returns:** a dictionary of these fields, to pass to a state's constructor as keyword arguments.
+
     **Example:**
 
     ```pycon
@@ -99,7 +103,7 @@ class Solver(eqx.Module):
     small_point: ClassVar[int] = 16
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> Any:
-        """The state at the starting point `x`."""
+        """The state at the initial point `x`."""
         raise NotImplementedError
 
     def step(self, problem: Problem, state: Any, *, key: Array | None) -> Any:
@@ -107,7 +111,7 @@ class Solver(eqx.Module):
         raise NotImplementedError
 
     def check(self, problem: Problem, x: PyTree) -> None:
-        """Raise `InputError`, before a run is compiled, where the method cannot work for this problem or start."""
+        """Raise `InputError`, before a run is compiled, where the method cannot work for this problem or `x`."""
 
     def cause(self, problem: Problem, state: Any, *, key: Array | None) -> str:
         """Why the run diverged in the step after `state`, for the message; empty if the method cannot tell.

@@ -110,9 +110,10 @@ class _Below(StoppingRule):
 
 
 def below(measure: str, tolerance: float) -> StoppingRule:
-    """Stop when a measure of the problem is at most `tolerance`.
+    """Stop when a metric of the problem is at most `tolerance`.
 
-    **Arguments:** `measure` — one of the names in the problem's `measures`: `"value"`, `"infeasibility"`, …
+    **Arguments:** `measure` — one of the names in the problem's `measures`: `"value"`, `"infeasibility"`, …;
+    `tolerance` — the bound on it.
 
     **Returns:** a stopping rule for `stop=`; rules combine with `|` and `&`.
 
@@ -251,8 +252,8 @@ class _CallBudget(StoppingRule):
 def call_budget(cost: float, **weights: float) -> StoppingRule:
     """Stop when the oracle calls cost at least `cost`, counted in gradients.
 
-    **Arguments:** `weights` — the cost of one call by oracle name; by default a gradient costs 1, a value 0.5, an HVP
-    2 and a minibatch 1. The problem's `prices` hold those of other oracles.
+    **Arguments:** `cost` — the budget; `weights` — the cost of one call by oracle name; by default a gradient costs 1,
+    a value 0.5, an HVP 2 and a minibatch 1. The problem's `prices` hold those of other oracles.
 
     **Returns:** a stopping rule for `stop=`; rules combine with `|` and `&`.
 

@@ -1,4 +1,4 @@
-"""`sweep`: one problem with many solvers, keys and starts at once.
+"""`sweep`: one problem with many solvers, keys and initial points at once.
 
 All runs ("lanes") are vectorized into one compiled loop, so that a step of 64 lanes costs little more than one of a
 single lane. A lane that has ended keeps its state while the others go on.
@@ -90,22 +90,24 @@ def sweep(
     metrics: Mapping[str, Callable[[PyTree], Any]] = MappingProxyType({}),
     progress: bool | str = "auto",
 ) -> Sweep:
-    """Run every solver with every key at the same time. Each of these runs, a "lane", ends by its own stopping rules.
+    """Run every solver with every key at the same time. Each run ends by its own stopping rules.
 
-    **Arguments:** as for `minimize`, except
-    - `x0`: a start for all lanes, or a function that makes the start of a lane from its key.
+    **Arguments:**
+    - `problem`, `args`, `has_aux`, `steps`, `record`, `every`, `progress`: as for `minimize`.
+    - `x0`: the initial point of all runs, or a function that makes one from the key of a run.
     - `solvers`: a solver, or several that differ only in their numbers.
-    - `keys`: seeds or keys, needed where solver or problem is random. Lane `(i, j)` is
+    - `keys`: seeds or keys, needed where solver or problem is random. Run `(i, j)` is
       `minimize(problem, x0(keys[j]), solvers[i], key=keys[j])`.
-    - `stop`: the lanes share one clock, so that a `time_limit` holds for the whole sweep, compiling included.
+    - `stop`: as for `minimize`. The runs share one clock, so that a `time_limit` applies to the whole sweep, compiling
+      included.
     - `metrics`: further numbers to show, by name: functions of a point, such as the accuracy on held-out data. They are
-      tried once on the first start, and computed at the end of each lane.
+      tried once on the first initial point, and computed at the end of each run.
 
     **Returns:** a `Solution` whose arrays have the leading axes `(len(solvers), len(keys))`; a single solver has no
-    first axis, and a call without `keys` no second one. Records after the end of a lane are NaN; `history["step"]` is
+    first axis, and a call without `keys` no second one. Records after the end of a run are NaN; `history["step"]` is
     shared. A long sweep keeps only every second record, or every fourth, and so on; always the last one, and for up to
-    about 4,000 lanes the one with the lowest value of each. The first Ctrl-C returns the current points.
-    It also has the `metrics` of each lane, by name, and the `cost` of its method's oracle calls, in gradients.
+    about 4,000 runs the one with the lowest value of each. The first Ctrl-C returns the current points.
+    It also has the `metrics` of each run, by name, and the `cost` of its method's oracle calls, in gradients.
 
     **Raises:** `InputError` before anything is compiled where an argument cannot be used.
 

@@ -338,6 +338,8 @@ def adadagrad(
     The state has `batch_size`, `samples` and `candidate`, which can be recorded. The default interval between records
     is n/m steps. With growing batches a run may take fewer steps than that, so set `every`.
 
+    **Returns:** a solver for `minimize`.
+
     **Raises:** `InputError` for values out of range, a batch of more examples than there are, an update that needs more
     than a gradient, or two learning rates.
 

@@ -274,10 +274,12 @@ def adaptive_saddle_escape(
 ) -> optax.GradientTransformation:
     """Full-matrix RMSProp with burn-in (Staib et al. 2019), and with big steps if `big_learning_rate` is given.
 
-    **Arguments:** as for `scale_by_full_matrix_rms`, and
+    **Arguments:** `eps`, `blocks` and `bias_correction` as for `scale_by_full_matrix_rms`, and
     - `learning_rate`: η; `big_learning_rate`: r, above η. Numbers, or schedules of the steps after the burn-in.
     - `t_thresh`: steps from one big step to the next, of order ln(…)/(η |λ_min|) at a saddle.
     - `beta`: by default 1 − η^(2/3); `burn_in`: by default ⌈ln 100 / (1 − β)⌉, at most 10,000.
+
+    **Returns:** an Optax transformation.
 
     **Raises:** `InputError` for values out of range, and for a schedule without `beta`. Warns if r is not above η.
 
@@ -340,12 +342,12 @@ def noise_isotropy(
 
     **Arguments:**
     - `gradients`: a pytree like the parameters with a leading axis of samples: `FiniteSum.per_example_gradients`, or
-      many minibatch gradients. With fewer samples than coordinates ν is 0.
+      many minibatch gradients. With fewer samples than variables ν is 0.
     - `preconditioner`: A at this point, in a form that `scale_by_preconditioner` accepts; None for plain SGD.
     - `direction`: v, a pytree like the parameters, such as `Certificate.direction` at a saddle.
 
-    **Raises:** `InputError` for shapes that do not fit, a direction of norm zero, and where the matrix of all
-    coordinates would take more than 2 GiB.
+    **Raises:** `InputError` for shapes that do not fit, a direction of norm zero, and where the matrix of all variables
+    would take more than 2 GiB.
     """
     _check_real("gradients", gradients)
     leaves = jax.tree.leaves(gradients)

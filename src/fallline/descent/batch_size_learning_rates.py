@@ -118,8 +118,8 @@ def _spike(eigenvalue: Array, noise: Array) -> Spike:
 class BatchSizeLearningRates(NamedTuple):
     """Predictions at each batch size, as arrays of one shape.
 
-    `effective`: b̃; `edge`: 2σ √(P/b̃), the largest eigenvalue of noise alone; `largest`: λ′; `overlap`: squared, of the
-    batch's eigenvector with that of the full data; `outside`: whether λ is larger than the noise; `learning_rate`:
+    `effective`: b̃; `edge`: 2σ √(P/b̃), the largest eigenvalue of noise alone; `largest`: λ′; `overlap`: squared, of
+    the batch's eigenvector with that of the full data; `outside`: whether λ is larger than the noise; `learning_rate`:
     2/λ′, the limit of stability for SGD on the quadratic. `threshold`: the batch size from which on λ is larger than
     the noise, a scalar, which may be below 1.
     """
@@ -145,6 +145,8 @@ def batch_size_learning_rates(
     - `along`: s₁, which replaces Pσ² in λ′, overlap and threshold where it is given; the edge remains that of σ².
 
     All numbers but `parameters` and `examples` may be traced.
+
+    **Returns:** a `BatchSizeLearningRates` with the predictions at each batch size.
 
     **Raises:** `InputError` for a batch size below 1 or above N, λ₁ that is not positive, negative σ² or s₁.
 

@@ -127,9 +127,11 @@ def diffgrad(
 ) -> optax.GradientTransformation:
     """diffGrad (Dubey et al. 2020, Algorithm 1) with the paper's defaults.
 
-    **Arguments:** as for `scale_by_diffgrad`; `learning_rate` α, a number or a schedule; `weight_decay`
-    adds that multiple of the parameters to the gradient, as the official code does. For decoupled
-    decay chain `optax.add_decayed_weights` after `scale_by_diffgrad`.
+    **Arguments:** `b1`, `b2`, `eps` and `friction` as for `scale_by_diffgrad`; `learning_rate` α, a number or a
+    schedule; `weight_decay` adds that multiple of the parameters to the gradient, as the official code does. For
+    decoupled decay chain `optax.add_decayed_weights` after `scale_by_diffgrad`.
+
+    **Returns:** an Optax transformation.
 
     **Raises:** `InputError` for values out of range.
 

@@ -190,10 +190,13 @@ def last_iterate(
 ) -> optax.GradientTransformation:
     """Composite stochastic mirror descent (Liu and Zhou 2024, CSMD) with step sizes for its last point.
 
-    **Arguments:** as for `last_iterate_schedule` and `prox_mirror`: `last_iterate(0.3, steps=1000)` is stochastic
+    **Arguments:** `learning_rate`, `steps`, `kind`, `smoothness`, `strong_convexity`, `strong_part` and `moment` as for
+    `last_iterate_schedule`; `mirror` and `prox` as for `prox_mirror`. `last_iterate(0.3, steps=1000)` is stochastic
     gradient descent whose steps fall linearly; with `prox=L1(0.02)` it is proximal. For `moment` below 2
     the theorem needs `mirror=UniformlyConvex(moment)`. The value that `minimize` records does not include h.
     `optax.inject_hyperparams` needs `static_args=("prox",)`, because it takes any callable for a schedule.
+
+    **Returns:** an Optax transformation.
 
     **Raises:** `InputError` as these two do.
 

@@ -21,7 +21,7 @@ Guarantee: exact algebra, u is the dense F⁻¹ g. A step costs two passes over 
 
 Departures: the paper's recursion over D and B (no-pivot LU) is replaced by a Cholesky factor of M, at the same cost;
 both give the same u, but with λ = 1e-5 the recursion loses 20% and more of it in float32. In floating point λ is
-raised where M has no Cholesky factor (`damped_cholesky`). In the sparse mode all d coordinates are stored.
+raised where M has no Cholesky factor (`damped_cholesky`). In the sparse mode all d variables are stored.
 
 F is divided by m even while some rows are still zero. So the first u is m g/(mλ + |g|²), with a length of up to m/|g|;
 learning rate and λ must be tuned together. The default λ is a tenth of the first gradient's square, which is safe on
@@ -138,8 +138,11 @@ def m_fac(
 ) -> optax.GradientTransformation:
     """M-FAC (Frantar, Kurtic and Alistarh 2021). The official code's defaults are m = 1024 and λ = 1e-5.
 
-    **Arguments:** as for `scale_by_m_fac`; `learning_rate` η, a number or a schedule; `weight_decay` adds that multiple
-    of the parameters to the gradient before it enters the window, as the official code does.
+    **Arguments:** `m`, `lam`, `momentum` and `sparse` as for `scale_by_m_fac`; `learning_rate` η, a number or a
+    schedule; `weight_decay` adds that multiple of the parameters to the gradient before it enters the window, as the
+    official code does.
+
+    **Returns:** an Optax transformation.
 
     **Raises:** `InputError` as `scale_by_m_fac`.
 

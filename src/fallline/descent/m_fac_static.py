@@ -63,7 +63,7 @@ __all__ = ["InverseFisher", "Pruned", "inverse_fisher", "m_fac_prune", "pruning_
 class InverseFisher(eqx.Module):
     """F⁻¹ of a matrix of gradients, made by `inverse_fisher`.
 
-    `factors`: V of each block, or F⁻¹ itself for blocks of at most m coordinates (`dense`); the last block is padded
+    `factors`: V of each block, or F⁻¹ itself for blocks of at most m variables (`dense`); the last block is padded
     with zeros. `least`: 1/F_pp.
     """
 
@@ -115,7 +115,7 @@ _EXACT = jax.lax.Precision.HIGHEST
 def inverse_fisher(gradients: Float[Array, "m d"], lam: float = 1e-5, block: int | None = None) -> InverseFisher:
     """F⁻¹ of the damped empirical Fisher matrix of m gradients, in O(dm²) time and O(dm) memory.
 
-    **Arguments:** `gradients` — a real matrix, a gradient a row; `lam`: λ, above 0; `block`: coordinates of a block, at
+    **Arguments:** `gradients` — a real matrix, a gradient a row; `lam`: λ, above 0; `block`: the size of a block, at
     least 1; by default one block of all.
 
     **Raises:** `InputError` for anything else, and where the factors are larger than memory.

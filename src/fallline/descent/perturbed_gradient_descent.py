@@ -146,6 +146,8 @@ def perturbed_gradient_descent(
     The defaults are for objectives and points of order one; `theory_parameters` gives the paper's.
     The run ends by the method's own test, at the point before the last perturbation.
 
+    **Returns:** a solver for `minimize`.
+
     **Raises:** `InputError` for numbers that are not positive.
 
     **Example:** The origin is a saddle point, where plain gradient descent would stay. The minima are at (0, ±1).

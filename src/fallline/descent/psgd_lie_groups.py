@@ -203,7 +203,10 @@ def psgd_lie_groups(
 ) -> optax.GradientTransformation:
     """PSGD (Li 2019): a preconditioner in a matrix Lie group, of Newton or Fisher type.
 
-    **Arguments:** as for `scale_by_psgd`; `learning_rate` η, a number or a schedule.
+    **Arguments:** `learning_rate` η, a number or a schedule; `curvature`, `group`, `step`, `scale`, `normalizer`,
+    `damping`, `clip`, `probability`, `whole` and `key` as for `scale_by_psgd`.
+
+    **Returns:** an Optax transformation.
 
     **Raises:** `InputError` as `scale_by_psgd`.
 

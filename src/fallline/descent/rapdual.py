@@ -54,7 +54,7 @@ __all__ = ["Blocks", "MultiBlock", "RaDual"]
 
 
 class Blocks(NamedTuple):
-    """A point of a `MultiBlock`: K blocks of p coordinates, and the last one."""
+    """A point of a `MultiBlock`: K blocks of p variables, and the last one."""
 
     blocks: Float[Array, "K p"]
     last: Float[Array, " n"]

@@ -26,8 +26,9 @@ methods on all components; RapDual up to √m fewer block updates than with all 
 Departures: the result `x` is the last center; the paper returns a random one, which is `sampled`. The default number of
 inner steps is 4 ⌈m + √(m (2 + L/μ))⌉ (RapDual: 4/(1 − α)), our choice. The theory needs ten times as many
 (`theory_inner_steps`), which is slower in practice. RapGrad computes all m gradients at each new center. With
-`warm_start` it computes none after the first center, because the old ones, shifted by 2μ (x̄^{l−1} − x̄^l), are gradients
-of the new components at the old points. Whether the paper does the same is not verified, nor are its constants.
+`warm_start` it computes none after the first center, because the old ones, shifted by 2μ (x̄^{l−1} − x̄^l), are
+gradients of the new components at the old points. Whether the paper does the same is not verified, nor are its
+constants.
 
 Counted calls: for RapGrad, a gradient of a `component` m times at each center and s times between two. For RapDual, a
 `block` for each update of one, and a `gradient` for each of f_m. At each center it computes one more prox of each
@@ -155,6 +156,8 @@ def rapgrad_rapdual(
 
     One step of the solver is an outer step. The run ends when the gradient norm is at most 1e-6. With a `prox` it is
     the norm of the gradient mapping; for a `MultiBlock` it includes the error of the constraint.
+
+    **Returns:** a solver for `minimize`.
 
     **Raises:** `InputError` for values out of range, another kind of problem, and an option of the other method.
 

@@ -349,6 +349,8 @@ def target_surrogate(
     - `mirror`: how the change of the targets is measured: `"euclidean"`, or the divergence of `"probabilities"` or
       `"logits"`, with the classes on the last axis.
 
+    **Returns:** a solver for `minimize`.
+
     **Raises:** `InputError` for values out of range, and for an inner solver of another kind.
 
     **Example:** Linear regression from three gradients of the loss, each reused for up to 20 steps of the model.

@@ -59,18 +59,19 @@ def fit(
     - `x`, `y`: the inputs and the measured values: arrays, lists, pandas objects, or names of columns of `data`.
       Several inputs are a tuple. Dates count as days since the earliest. If `y` has more axes than the model returns,
       each of its rows is fitted on its own.
-    - `p0`: starts by name, or in the order of the parameters. Missing ones are searched for, and so are all if the fit
-      from the given ones fails. For many fits a start may be an array with one number for each.
+    - `p0`: initial values by name, or in the order of the parameters. Missing ones are searched for, and so are all if
+      the fit from the given ones fails. For many fits an initial value may be an array with one number for each.
     - `data`: a data frame, or a dictionary of columns.
-    - `sigma`, `absolute_sigma`, `sigma_x`, `loss`, `loss_scale`, `nan_policy`: as for `Residuals`: errors of y or their
-      covariance matrix, errors of x, a robust loss or `"poisson"` for counts, and `"omit"` for missing values.
+    - `sigma`, `absolute_sigma`, `sigma_x`, `loss`, `loss_scale`, `nan_policy`: as for `Residuals`: uncertainties of y
+      or their covariance matrix, uncertainties of x, a robust loss or `"poisson"` for counts, and `"omit"` for missing
+      values.
     - `lower`, `upper`: bounds by name, in the order of the parameters, or one for all.
-    - `fixed`: values by name of parameters that are not fitted, or the names of those that keep their start.
+    - `fixed`: values by name of parameters that are not fitted, or the names of those that keep their initial value.
     - `constraints`: texts such as `"a + c = 1"` or `"k <= 2*a"`; functions of parameters by name that should be 0; or
       SciPy's constraints on the vector of parameters. One, or a list.
     - `by`: a label for each point, or the names of such columns: each group is fitted on its own.
     - `shared`: parameters that all groups have in common. The groups are then one global fit.
-    - `mesh`: JAX's devices, over which many fits are spread.
+    - `mesh`: JAX's devices, over which many fits are distributed.
     - `steps`: the step limit; `progress`: a bar on stderr, by default in a terminal.
 
     **Returns:** a `Fit`; for several independent data sets `Fits`, in which each has its own status.

@@ -141,13 +141,13 @@ class Fits(Result):
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """The first reasons to doubt a fit, each with its label."""
+        """The first warnings about single fits, each with its label."""
         said = [f"{label!r}: {reason}" for label, reason in list(self.reasons.items())[:5]]
         return (*said, *[f"and {len(self.reasons) - 5} more, in `reasons`"] * (len(self.reasons) > 5))
 
     @property
     def quality(self) -> Quality | None:
-        """The median R², beside that of a constant."""
+        """The median R², compared with that of a constant."""
         known = self.r2[np.isfinite(self.r2)]
         return Quality("median R²", float(np.median(known)), 0.0, "a constant", True) if known.size else None
 

@@ -109,7 +109,8 @@ class Fit(Result):
     `aic` and `bic`; `points` that count, `omitted` ones, and the degrees of `freedom`. `origins`: the date that counts
     as 0, for each input of dates.
 
-    **How it ended:** `success`, `status`, `warnings`, `certificate`; `search` of starts; the whole `solution`.
+    **How it ended:** `success`, `status`, `warnings`, `certificate`; the `search` for initial values; the whole
+    `solution`.
     """
 
     def __init__(
@@ -203,7 +204,7 @@ class Fit(Result):
 
     @property
     def quality(self) -> Quality:
-        """R², beside that of a constant."""
+        """R², compared with that of a constant."""
         return Quality("R²", self.r2, 0.0, "a constant", higher_is_better=True)
 
     # ---- what follows from the parameters ----------------------------------------------------------
@@ -303,8 +304,8 @@ class Fit(Result):
     ) -> tuple[float, float]:
         """A confidence interval of a parameter.
 
-        "profile" fits the other parameters again for each value of this one, as MINOS does, and holds also at a bound
-        and where the objective is no parabola. "normal" is the value ± a multiple of the standard error.
+        "profile" fits the other parameters again for each value of this one, as MINOS does, and is also valid at a
+        bound and where the objective is no parabola. "normal" is the value ± a multiple of the standard error.
         """
         check_choice("name", name, self.names)
         check_choice("method", method, ("profile", "normal"))

@@ -26,9 +26,9 @@ symmetric VAE is reconstructed from that paper's abstract, and was not checked a
 Guarantee: with the best critic the symmetric KL is 0 exactly if the joint distributions agree, and −E_q log p(x|z) is
 at least the entropy of x given z. For the training there is none.
 
-Departures: the data are centered and divided by their spread, so that the weights do not depend on units; a column
-with a far smaller range than the others is stretched. The learning rate falls to 0 in the second half. Layers have 64
-units, not 256. The standard deviations of the symmetric VAE do not depend on the input.
+Departures: the data are centered and divided by their standard deviation, so that the weights do not depend on units; a
+column with a far smaller range than the others is stretched. The learning rate falls to 0 in the second half. Layers
+have 64 units, not 256. The standard deviations of the symmetric VAE do not depend on the input.
 
 Use `log_ratio` for importance weights and divergences of overlapping samples, and `alice` for a generator with latent
 variables. Whether ALI or a GAN loses modes depends on the seed: compare medians. The losses "kl", "js" and "pearson"
@@ -97,12 +97,14 @@ def alice(
       and pairs.
     - `loss`: a name of `adversarial_loss`.
     - `decoder`, `encoder`: your own modules, in place of `hidden` layers of `width` ReLUs. Each takes one vector: its
-      input, followed by `latent` normal numbers. They see flat samples with mean 0 and spread 1.
+      input, followed by `latent` normal numbers. They see flat samples with mean 0 and standard deviation 1.
     - `key`: the PRNG key or seed for all random choices.
     - `training`: `steps` (2,000), each with `critic_steps` (1) and then `generator_steps` (5) steps of Adam;
       `batch_size` (128); `learning_rate` (0.001); `critic`, as for `log_ratio`, of a sample followed by its latent
       vector; `noise` (0), the standard deviation of noise on all that critics see, which keeps the ratio of disjoint
       distributions finite; and `callback`, `checkpoint` and `progress` of `minimize`.
+
+    **Returns:** an `AdversarialModel`, which samples, encodes and decodes.
 
     **Raises:** `InputError` for samples and numbers that cannot be used; `RunError` if the training diverges.
 

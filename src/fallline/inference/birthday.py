@@ -81,8 +81,9 @@ def diversity(
     - `generated`, `real`: independent samples, of shapes (n, ...) and (m, ...). To count N takes about 15 √N of each.
     - `quantile`: take this quantile of the distances from real samples to their nearest neighbor, not the least.
     - `batch_size`: generated samples are compared within batches of at most this size, so that the time is linear in
-      n; and at most so many real ones set the threshold. `key` draws the batches.
-    - `standardize`: whether each column counts in units of its own spread; by default if their units seem to differ.
+      n; and at most so many real ones set the threshold. `key` is for the batches.
+    - `standardize`: whether each column counts in units of its own standard deviation; by default if their units seem
+      to differ.
 
     **Returns:** a `Diversity`. It has a lower bound and no `count` if there is no near-duplicate, or if there are no
     more than real data might have.

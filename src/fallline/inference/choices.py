@@ -39,7 +39,7 @@ def load_numpyro() -> Any:
 
 @dataclasses.dataclass(frozen=True)
 class Strategy:
-    """How derivatives get past one random choice. `strategy` makes it."""
+    """The gradient estimator of one random choice. `strategy` makes it."""
 
     name: str
     baseline: Any = None
@@ -47,10 +47,10 @@ class Strategy:
 
 
 def strategy(name: str, *, baseline: Any = None, average: int = 1) -> Strategy:
-    """How derivatives get past one random choice. Where there are no options, the name alone will do.
+    """The gradient estimator of one random choice. Where there are no options, the name alone will do.
 
     **Arguments:**
-    - `name`: `"reparam"` differentiates the draw itself, and `"implicit"` is the same for gamma, beta and Dirichlet
+    - `name`: `"reparam"` differentiates the sample itself, and `"implicit"` is the same for gamma, beta and Dirichlet
       distributions. `"reinforce"` uses the score, for any distribution with a fixed support. `"enum"` sums over a
       finite support, and `"enum_sequential"` does so one value after the other, in less memory. `"mvd"` is the
       measure-valued derivative of a Bernoulli or normal distribution.

@@ -1,7 +1,7 @@
 """Prediction with confidence: prediction intervals with nominal coverage, also from few observations.
 
-The usual prediction takes the estimate θ̂ for the truth, and is too narrow. A confidence distribution H says what else θ
-may be: its quantiles are confidence limits. The prediction averages over it,
+The usual prediction takes the estimate θ̂ for the truth, and is too narrow. A confidence distribution H says what else
+θ may be: its quantiles are confidence limits. The prediction averages over it,
 
     Q(y*) = ∫ F(y*; θ) dH(θ; y)
 
@@ -25,7 +25,7 @@ and uniform observations and for regressions, otherwise as the sample grows. Int
 coverage, since their ends are integers. Nothing is promised for one given sample, or if the family is wrong.
 
 Departures: the table was derived from the framework and checked by simulation; the paper's own examples were not at
-hand. `forecast` leaves out draws that explode, and says how many.
+hand. `forecast` leaves out explosive parameter samples, and says how many.
 
 Use it where a model is plausible and the sample is short. With hundreds of rows and no trust in any model, conformal
 intervals are the safer choice. All of it runs on the host in float64, and nothing is compiled.
@@ -69,7 +69,7 @@ def confidence_distributions(
     **Arguments:**
     - `y`: the sample, of shape (n,), or many samples, of shape (…, n).
     - `family`: `"normal"`, `"exponential"` (waiting times), `"uniform"` (from 0), `"poisson"` or `"binomial"`.
-    - `futures`: how many next observations, along a new last axis, for their `total` or for joint draws.
+    - `futures`: how many next observations, along a new last axis, for their `total` or for joint samples.
     - `sigma`: the standard deviation of normal observations, if it is known.
     - `trials`: behind each binomial count; 1 by default.
     - `draws`, `key`: of the parameter, for `total` and `rvs`. All else is in closed form.
@@ -77,7 +77,7 @@ def confidence_distributions(
     **Returns:** a `Predictive` of shape (…) or (…, futures). A warning says so if a single sample is plainly not of its
     family, or not independent.
 
-    **Raises:** `InputError` for observations that the family cannot have, or a sample that leaves its spread unknown.
+    **Raises:** `InputError` for observations that the family cannot have, or a sample that leaves its scale unknown.
 
     **Example:** A 90% prediction interval for the next of five measurements.
 
@@ -205,11 +205,11 @@ def _order(y: Any) -> float:
 def likelihood_draws(
     loss: Callable[..., Any], estimate: PyTree, *, args: tuple = (), draws: int = 10_000, key: Any = 0
 ) -> PyTree:
-    """Draws of the parameters of any maximum-likelihood fit: normal, with the inverse of the observed information.
+    """Samples of the parameters of any maximum-likelihood fit: normal, with the inverse of the observed information.
 
     **Arguments:**
     - `loss`: `loss(parameters, *args)`, the negative log-likelihood in JAX, *summed* over the observations. Write it
-      in coordinates without bounds, such as the logarithm of a scale.
+      in an unbounded parameterization, such as the logarithm of a scale.
     - `estimate`: its minimizer, any pytree of arrays: `fallline.minimize(loss, x0).x`.
 
     **Returns:** a pytree like `estimate`, in float64, each leaf with a first axis of `draws`.
@@ -239,10 +239,10 @@ def likelihood_draws(
 
 
 def bootstrap_draws(fit: Callable[[np.ndarray], PyTree], y: Any, *, draws: int = 2000, key: Any = 0) -> PyTree:
-    """Draws of the parameters of any estimator: 2θ̂ − θ*, where θ* is the estimate from resampled rows.
+    """Samples of the parameters of any estimator: 2θ̂ − θ*, where θ* is the estimate from resampled rows.
 
     **Arguments:**
-    - `fit`: `rows -> parameters`, a pytree of numbers, in coordinates without bounds: the logarithm of a scale.
+    - `fit`: `rows -> parameters`, a pytree of numbers, in an unbounded parameterization: the logarithm of a scale.
       The rows are an array of NumPy, also where `y` is a table.
     - `y`: independent observations, of shape (n, …). With fewer than some thirty the intervals are too narrow.
 

@@ -217,7 +217,7 @@ class CriticDistance(Result):
 
     @property
     def quality(self) -> Quality:
-        """The distance beside what equal distributions seldom exceed."""
+        """The distance, compared with what equal distributions seldom exceed."""
         return Quality("distance", self.value, 2 * self.error, "by chance up to", higher_is_better=True)
 
     def __format__(self, spec: str) -> str:

@@ -152,7 +152,7 @@ class LogRatio(Result):
 
     @property
     def quality(self) -> Quality:
-        """`accuracy` beside that of guessing."""
+        """`accuracy` compared with that of guessing."""
         return Quality("held-out accuracy", self.accuracy, 0.5, "guessing", higher_is_better=True)
 
     def __str__(self) -> str:

@@ -20,7 +20,7 @@ __all__ = ["ConfidenceRegressor"]
 
 
 class ConfidenceRegressor(RegressorMixin, BaseEstimator):
-    """Linear regression whose intervals hold exactly under normal errors, however few rows there are.
+    """Linear regression whose intervals have exact coverage under normal errors, however few rows there are.
 
     `confidence_level` is the probability of an interval, or a list of them, as in MAPIE. After `fit` there are
     `coef_`, `intercept_`, and `sigma_`, the size of the errors. See `confidence_distributions` for the source.

@@ -62,10 +62,10 @@ class _Futures(NamedTuple):
 class Forecast(Predictive):
     """The `Predictive` of the next steps of a series, of shape (steps,). Print it.
 
-    `interval()` has the ends for each step, `total().interval()` those of their sum, and `rvs` draws whole paths.
+    `interval()` has the ends for each step, `total().interval()` those of their sum, and `rvs` samples whole paths.
     `plug_in` is the usual forecast, which trusts its estimates. `notes`, also named `warnings`, say in words what
-    speaks against the model. `terms` has its trend and season; `backtest` says how often such intervals held in the
-    time series's past, or is None; and `success` is false if that was too seldom.
+    speaks against the model. `terms` has its trend and season; `backtest` has the coverage of such intervals on the
+    past of the series, or is None; and `success` is false if that was too low.
     """
 
     def __init__(
@@ -89,11 +89,11 @@ class Forecast(Predictive):
 
     @property
     def success(self) -> bool:
-        """Whether such intervals held about as often as they say, as far as the time series's past tells."""
+        """Whether the coverage on the past of the series is near the nominal one."""
         return self.backtest is None or not self.backtest.failure
 
     def rvs(self, size: int, *, key: Any = 0) -> Float[np.ndarray, "size steps"]:
-        """Paths of the series, each with one draw of the parameters."""
+        """Paths of the series, each with one sample of the parameters."""
         check_draws("size", size, steps := self.shape[0])
         random = generator(key, "rvs")
         chosen = random.integers(self.draws, size=int(size))
@@ -135,7 +135,7 @@ def forecast(
     draws: int = 10_000,
     key: Any = 0,
 ) -> Forecast:
-    """Intervals for the next values of a series, and for their total, that allow for a short time series.
+    """Prediction intervals for the next values of a time series and their total, with parameter uncertainty.
 
     **Arguments:**
     - `y`: the time series, of shape (n,), at equal distances in time, the oldest first. Take the logarithm of what
@@ -146,10 +146,10 @@ def forecast(
     - `season`: the period of a pattern that repeats, such as 12 for months, or None. `"auto"` looks for one of up to 60
       steps that the time series has three times.
     - `bootstrap`: draw the parameters by resampling the residuals, which also corrects the bias of least squares.
-    - `draws`, `key`: how many draws of the parameters, and their key or seed.
+    - `draws`, `key`: how many samples of the parameters, and their key or seed.
 
-    **Returns:** a `Forecast`. Printed, it also says how often such intervals held in the time series's own past; that
-    check is always made without the bootstrap. If they held clearly too seldom, a warning says so.
+    **Returns:** a `Forecast`. Printed, it also gives the coverage of such intervals on the past of the series; that
+    check is always made without the bootstrap. If the coverage is clearly too low, a warning says so.
 
     **Raises:** `InputError` for a time series that is too short or has no noise, and for more steps than a series that
     explodes allows. Within that horizon a warning says that it explodes.
@@ -192,7 +192,7 @@ def forecast(
 
 @dataclasses.dataclass(frozen=True)
 class Backtest:
-    """How often intervals of a `level` held in `forecasts` trials: for each step, then for the total."""
+    """The coverage of intervals of a `level` in `forecasts` trials: for each step, then for the total."""
 
     level: float
     forecasts: int
@@ -201,7 +201,7 @@ class Backtest:
 
     @property
     def failure(self) -> str:
-        """Which intervals held less often than chance allows, or "". Of totals, those count that overlap by half."""
+        """Which intervals have less coverage than chance allows, or "". Of totals, those count that overlap by half."""
         steps = len(self.held) - 1
         for name, held, length in (("step 1", self.held[0], 1), ("the total", self.held[-1], steps)):
             trials = self.forecasts if length == 1 else 2 * self.forecasts // length
@@ -227,7 +227,7 @@ def backtest(
     level: float = 0.9,
     window: int | None = None,
 ) -> Backtest:
-    """Forecast a time series's own past, each time from what came before, and count how often the intervals held.
+    """Forecast the past of a time series, each time from what came before, and measure the coverage.
 
     The other arguments are those of `forecast`. Each forecast sees the last `window` values, or else all earlier ones,
     from five more than the model needs. At most the last 200 are made. Forecasts of several steps overlap, so their

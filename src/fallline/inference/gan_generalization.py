@@ -26,10 +26,10 @@ Guarantee: if both distributions are in the class of generators, then c σ_min/(
 networks. W_F of samples is off by at most four times the Rademacher complexity, on average. No training is sure to find
 the supremum, so a distance on held-out rows estimates a lower bound.
 
-Departures: samples are centered and divided by their spread, and `bound` is in those units. The smoothed distance takes
-one of the classes above and a few values of β; the paper constructs a network for the smoothed log-density, and its
-bounds by W₁ hold only for that. `diversity` counts all pairs of near-duplicates, by a threshold from real data, where
-the paper looks at the closest pairs by eye; `birthday_support` is the paper's test.
+Departures: samples are centered and divided by their standard deviation, and `bound` is in those units. The smoothed
+distance takes one of the classes above and a few values of β; the paper constructs a network for the smoothed
+log-density, and its bounds by W₁ hold only for that. `diversity` counts all pairs of near-duplicates, by a threshold
+from real data, where the paper looks at the closest pairs by eye; `birthday_support` is the paper's test.
 
 Use it to judge a trained generator, or to compare several. A distance of 0 shows only that this class sees no
 difference: a generator that has memorized its data passes, and only `diversity` finds it out.
@@ -107,8 +107,10 @@ def critic_distance(
       statistics T of an exponential family, a function from rows (n, d) to an array (n, k), which needs no training.
       A step for "invertible" takes time d³: with 64 features the defaults take a minute. Like W₁, "gaussian"
       overlooks a column in far smaller units than the others, and warns; for the other two it is stretched.
-    - `standardize`: whether the distance is that of columns, or statistics, in units of their spread in `real`.
-    - `bound`: on the critic's weights, for data with mean 0 and spread 1. Compare distances at the same bound only.
+    - `standardize`: whether the distance is that of columns, or statistics, in units of their standard deviation in
+      `real`.
+    - `bound`: on the critic's weights, for data with mean 0 and standard deviation 1. Compare distances at the same
+      bound only.
     - `starts`: so many critics take `steps` steps each, and the best on the training rows is measured.
     - `key`: the PRNG key or seed for all random choices. `options`: `callback`, `checkpoint` and `progress` of
       `minimize`.
@@ -232,8 +234,8 @@ def smoothed_critic_distance(
 
     A generator with fewer inputs than outputs has such a distribution. The result has no unit.
 
-    **Arguments:** `noises`, the values of β as shares of the spread of `real`, at most 1/e, beyond which their price
-    would fall again. The others, and `settings`, are those of `critic_distance`, without `checkpoint`.
+    **Arguments:** `noises`, the values of β as fractions of the standard deviation of `real`, at most 1/e, beyond which
+    their penalty would fall again. The others, and `settings`, are those of `critic_distance`, without `checkpoint`.
 
     **Raises:** as `critic_distance` does.
     """
@@ -266,7 +268,7 @@ def gaussian_critic_distance(means: Any, covariances: Any, radius: float, *, key
     """W_F of two known normal distributions for the critics relu(vᵀx + b), without samples (Bai, Ma and Risteski 2019).
 
     **Arguments:** `means`, of shape (2, d); `covariances`, of shape (2, d, d); `radius`, the bound D on |b|, which is
-    at least the length of both means; `key` draws the 16 starts.
+    at least the length of both means; `key` is for the 16 initial points.
 
     **Raises:** `InputError` for other shapes, a singular covariance, and a radius that is too small.
     """
@@ -294,9 +296,10 @@ def gaussian_critic_distance(means: Any, covariances: Any, radius: float, *, key
 
 
 def empirical_wasserstein(x: Any, y: Any, *, standardize: bool = False) -> float:
-    """W₁ of two samples of one shape (n, ...), by an assignment. In many dimensions it is far above that of their laws.
+    """W₁ of two samples of one shape (n, ...), by an assignment. In many dimensions it is far above the true distance.
 
-    With `standardize`, columns count in units of their spread in `y`; without, a warning names those that hardly count.
+    With `standardize`, columns count in units of their standard deviation in `y`; without, a warning names those that
+    hardly count.
 
     **Raises:** `InputError` for samples of different shapes, and for more than the memory holds n² distances of.
     """
@@ -316,8 +319,8 @@ def critic_samples_needed(
     **Arguments:** `critic` chooses the bound on the Rademacher complexity R_n (Bai, Ma and Risteski 2019):
     - "gaussian": 2 (2D + σ √d)/√n, where D = `radius` bounds the means and σ = `spread` the standard deviations;
     - "exponential": σ √(d/n), for d = `dimension` statistics with standard deviations of at most `spread`;
-    - "invertible": √(d⁴ log n/(δ⁴ n)), where δ = `spread` is the least standard deviation of a code. The paper leaves
-      the constant open, and here it is 1: this gives the growth, and is no guarantee.
+    - "invertible": √(d⁴ log n/(δ⁴ n)), where δ = `spread` is the least standard deviation of a latent variable. The
+      paper leaves the constant open, and here it is 1: this gives the growth, and is no guarantee.
 
     **Raises:** `InputError` for numbers that are not positive, and for an unknown class.
     """

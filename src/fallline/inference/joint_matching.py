@@ -144,13 +144,13 @@ class AdversarialModel(Result):
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """The reasons to doubt the generator."""
+        """Warnings about the generator."""
         unlike = f"{self.told_apart:.0%} of the samples are told from the data: raise `steps`, `latent` or `width`"
         return self.doubts + (unlike,) * (self.told_apart >= _UNLIKE)
 
     @property
     def quality(self) -> Quality:
-        """`told_apart` beside that of samples which are nothing like the data."""
+        """`told_apart` compared with that of samples which are nothing like the data."""
         return Quality("share told apart", self.told_apart, 1.0, "unrelated samples")
 
     def __str__(self) -> str:
@@ -162,12 +162,12 @@ class AdversarialModel(Result):
         return self.decode(codes.astype(self.examples.dtype), key)
 
     def decode(self, z: Any, key: Array | int = 0) -> np.ndarray:
-        """A draw of x for each code in `z`, of shape (n, latent)."""
+        """A sample of x for each latent vector in `z`, of shape (n, latent)."""
         rows = _drawn(self.decoder, as_rows("z", z, 1, self.latent), generator(key, "decode").spawn(2)[0])
         return (self.units.center + self.units.spread * rows).reshape(-1, *self.examples.shape[1:])
 
     def encode(self, x: Any, key: Array | int = 0) -> Float[np.ndarray, "n latent"]:
-        """A draw of the latent vector for each sample in `x`, of shape (n, ...)."""
+        """A sample of the latent vector for each sample in `x`, of shape (n, ...)."""
         if self.encoder is None:
             raise FalllineError("a GAN has no encoder; `alice` and `symmetric_vae` train one")
         rows = self.units(as_rows("x", x, 1, math.prod(self.examples.shape[1:])))

@@ -1,8 +1,8 @@
-"""NIW-Meta: learn a prior from many small tasks, so that a new task needs few examples and knows how sure it is.
+"""NIW-Meta: Bayesian meta-learning of a prior, for few-shot predictions with uncertainty on a new task.
 
-The parameters θ of each task are drawn from one Gaussian, whose mean and covariance have a normal-inverse-Wishart law.
-A task's loss ℓ is replaced once by a quadratic with the center m̄ and the curvature Ā, from a few steps of SGLD. Then
-its posterior q = N(m, V) is known in closed form, as a function of the prior N(m₀, S) with a diagonal S:
+The parameters θ of each task are drawn from one Gaussian, whose mean and covariance have a normal-inverse-Wishart
+distribution. A task's loss ℓ is replaced once by a quadratic with the center m̄ and the curvature Ā, from a few steps
+of SGLD. Then its posterior q = N(m, V) is known in closed form, as a function of the prior N(m₀, S) with a diagonal S:
 
     V = (Ā + S⁻¹)⁻¹,   m = V (Ā m̄ + S⁻¹ m₀)
 
@@ -29,9 +29,9 @@ collapses for many parameters. Exact curvature, the full form of V, and iteratin
 (EM) are additions.
 
 Use it for many related tasks with a few rows each. The diagonal form ignores that a task's parameters can stand in for
-each other, and then overstates the spread between tasks. SGLD understates it, by any factor, where its few steps do
-not reach a task's own parameters. So for few parameters, and for convex losses of up to 500, the default is exact
-curvature in the full form.
+each other, and then overstates the standard deviation between tasks. SGLD understates it, by any factor, where its few
+steps do not reach a task's own parameters. So for few parameters, and for convex losses of up to 500, the default is
+exact curvature in the full form.
 """
 
 from __future__ import annotations
@@ -319,8 +319,8 @@ class LearntPrior(_Belief):
         """The posterior of a new task with any number of rows. It can be used inside `jit` and `vmap`.
 
         With exact curvature it is the closed form. Otherwise so many `steps` of Adam, with a falling step size, fit a
-        Gaussian to it from the prior. They reach about `steps / 20` spreads of the prior, and the printed result says
-        if it was still moving. A fit that diverges warns.
+        Gaussian to it from the prior. They reach about `steps / 20` standard deviations of the prior, and the printed
+        result says if it was still moving. A fit that diverges warns.
 
         **Raises:** `InputError` for rows that are not finite or do not fit the loss; outside `jit` and `vmap`,
         `RunError` if Newton's method finds no mode.
@@ -363,17 +363,18 @@ def niw_meta(
     - `loss`: `loss(x, task) -> losses` of shape `(rows,)`, each a negative log-likelihood, such as (y − f)² / (2σ²).
       Its scale matters: it says how much a row counts against the prior.
     - `x0`: the first mean; any pytree of floating arrays, or an Equinox or Flax NNX model.
-    - `tasks`: a list with a pytree of arrays for each task, such as `(X, y)`, of any lengths. Or a function that draws
-      a task from a key of `jax.random`.
+    - `tasks`: a list with a pytree of arrays for each task, such as `(X, y)`, of any lengths. Or a function that
+      samples a task from a key of `jax.random`.
     - `curvature`: `"sgld"`, or `langevin(…)` with other settings than those for small networks; or `"exact"` for the
       Hessian of a smooth loss, which is Laplace's approximation unless the loss is quadratic. By default it is exact
-      for up to 30 parameters, and up to 500 if the loss is convex. In 32 bits that needs centered features: calendar
+      for up to 30 parameters, and up to 500 if the loss is convex. In float32 that needs centered features: calendar
       years make the Hessian singular.
     - `form`: of a task's covariance, `"diagonal"` or `"full"`. By default it is full for exact curvature only.
     - `spread`, `batch_size`: for gradient steps, the first standard deviation of the prior and the tasks of a step.
     - `solver`: by default `optimizer(optax.adam, learning_rate=1e-3)`. For exact curvature and a list of tasks the
       default is EM on all tasks. It works in any units, and has converged when a step changes the prior by less than
-      10⁻⁴ of its spread. A spread whose best value is 0 shrinks until the step limit, which gives a warning.
+      10⁻⁴ of its standard deviation. A standard deviation whose best value is 0 shrinks until the step limit, which
+      gives a warning.
     - `steps`: the step limit; `key`: of `jax.random`, or a seed.
     - `options`: `stop`, `record`, `every`, `callback`, `checkpoint`, `progress`, as for `minimize`.
 

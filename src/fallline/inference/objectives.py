@@ -1,4 +1,4 @@
-"""Objectives of variational inference, importance resampling, and the words in which both are written.
+"""Objectives of variational inference, importance resampling, and their building blocks.
 
 An objective is a function `objective(model, guide, *data)` that may make random choices and returns a scalar, whose
 mean `fit` maximizes. It says nothing about gradients. This one is the ELBO:
@@ -66,7 +66,7 @@ def p_wake(particles: int = 5) -> Program:
 def q_wake(particles: int = 5) -> Program:
     """The wake phase of the guide, E log q(z), with z as in `p_wake`. The guide learns to cover the posterior.
 
-    **Raises:** as `iwelbo`, but two particles are the least: with one the guide would learn from its own draws.
+    **Raises:** as `iwelbo`, but two particles are the least: with one the guide would learn from its own samples.
     """
     return Partial(_wake, "guide", _checked(particles, 2))
 
@@ -190,8 +190,8 @@ def marginal(guide: Program, hidden: Sequence[str], particles: int = 1, proposal
     **Arguments:**
     - `guide`: a NumPyro program; `hidden`: the names of the sites to integrate out.
     - `particles`: the number of hidden values in an estimate of the density.
-    - `proposal`: a program `proposal(values, *data)` that draws the hidden sites, given the others in a dictionary. It
-      may have parameters. By default they are drawn as in the guide.
+    - `proposal`: a program `proposal(values, *data)` that samples the hidden sites, given the others in a dictionary.
+      It may have parameters. By default they are drawn as in the guide.
 
     **Raises:** `InputError` for anything but programs, names and a positive count.
     """

@@ -26,7 +26,7 @@ _BLOCK = 2**20  # values of distribution functions that are held at once
 
 
 class Predictive:
-    """A predictive distribution from anybody's draws of the parameters: `Predictive(stats.norm(means, sigmas))`.
+    """A predictive distribution from any samples of the parameters: `Predictive(stats.norm(means, sigmas))`.
 
     **Arguments:**
     - `distribution`: a frozen distribution of `scipy.stats`, whose parameters broadcast to the shape (draws, *shape).
@@ -72,7 +72,7 @@ class Predictive:
         return np.vectorize(self._quantile, otypes=[float])(q, entries)[()]
 
     def interval(self, level: float = 0.9) -> tuple[Any, Any]:
-        """The ends of the interval that holds the observation with probability `level`; for counts, at least that."""
+        """The interval that contains the observation with probability `level`; for counts, at least that."""
         low, high = tails(level)
         return self.ppf(low), self.ppf(high)
 
@@ -81,7 +81,7 @@ class Predictive:
         return self.ppf(0.5)
 
     def mean(self) -> Any:
-        """The mean. Short records leave tails so heavy that the median says more."""
+        """The mean. Small samples leave tails so heavy that the median says more."""
         if self._exact is not None:
             return self._exact.mean() + np.zeros(self.shape)
         return self.family.mean(**self.parameters).mean(0)
@@ -94,7 +94,7 @@ class Predictive:
         return np.sqrt(variances.mean(0) + means.var(0))
 
     def rvs(self, size: int, *, key: Any = 0) -> Float[np.ndarray, "size ..."]:
-        """Draws of the whole future, of shape (size, *shape). The observations of one share their parameters."""
+        """Samples of the whole future, of shape (size, *shape). The observations of one share their parameters."""
         check_draws("size", size, math.prod(self.shape))
         random = generator(key, "rvs")
         chosen = self._at(random.integers(self.draws, size=int(size)))

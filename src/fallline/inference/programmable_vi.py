@@ -6,7 +6,7 @@ turns the result l(v) of the rest of the program into an estimate of the derivat
     reparam, implicit   d l(g(p, ε)),  where v = g(p, ε)
     reinforce           d l(v) + (l(v) − b) d log D(v; p)
     enum                d Σ_v D(v; p) l(v)
-    mvd                 d l(v) + (l(1) − l(0)) dp  for a coin; three other values of l for a normal law
+    mvd                 d l(v) + (l(1) − l(0)) dp  for a Bernoulli; three other values of l for a normal
 
 | paper                              | here                                              |
 |------------------------------------|---------------------------------------------------|
@@ -27,7 +27,7 @@ Departures: there is no language of its own and no transformation into continuat
 same noise and one choice changed, and the results form a surrogate for JAX's reverse mode. The paper's types rule out
 a jump after a reparametrized choice; here nothing does, so give a choice that is compared with a threshold
 `"reinforce"` or `"mvd"`. The rows of a plate are taken to be independent, as NumPyro defines: for the built-in
-objectives they are all enumerated at once, and each has its own score term. `fit` tests that on a few draws.
+objectives they are all enumerated at once, and each has its own score term. `fit` tests that on a few samples.
 
 Use it for discrete choices, for guides with hidden choices, and for objectives of your own. Enumerated choices multiply
 the cost, so for long chains of them, as in a hidden Markov model, NumPyro's `TraceEnum_ELBO` is the better tool.
@@ -160,7 +160,7 @@ class VariationalFit(Result):
 
     @functools.cached_property
     def warnings(self) -> tuple[str, ...]:
-        """Reasons to doubt that the parameters are at an optimum."""
+        """Reasons why the parameters may not be at an optimum."""
         if self.status.ending in (Ending.DIVERGED, Ending.INTERRUPTED):
             return (f"the training ended early: {self.status}",)
         if self._gain is None:
@@ -170,7 +170,7 @@ class VariationalFit(Result):
 
     @property
     def quality(self) -> Quality:
-        """The objective beside that at the start, which is NaN if it was not recorded."""
+        """The objective compared with its initial value, which is NaN if it was not recorded."""
         first, last = -float(self.run.history.get("value", [math.nan])[0]), -float(self.run.value)
         return Quality("objective", last, first, "at the start", higher_is_better=True)
 
@@ -179,7 +179,7 @@ class VariationalFit(Result):
     ) -> tuple[float, float]:
         """The mean of so many new estimates of the objective, and its standard error.
 
-        Another `objective` is estimated by plain draws, without the strategies. `data` may be other data.
+        Another `objective` is estimated by plain sampling, without the strategies. `data` may be other data.
 
         **Raises:** `InputError` as `fit`; `RunError` if an estimate is not finite.
         """
@@ -192,7 +192,7 @@ class VariationalFit(Result):
         return float(values.mean()), float(values.std(ddof=1) / math.sqrt(samples))
 
     def sample(self, samples: int = 1000, *, particles: int = 1, data: Any = None, key: Any = 1) -> dict[str, Array]:
-        """Draws of the model's unobserved sites by name, of shape `(samples, …)`, for all rows of the data.
+        """Samples of the model's unobserved sites by name, of shape `(samples, …)`, for all rows of the data.
 
         Each is resampled from so many `particles` of the guide. After training with `iwelbo` use at least as many as
         there: such a guide is a good proposal, and may itself be far from the posterior.
@@ -270,7 +270,7 @@ def fit(
 
     **Raises:** `InputError` before the training is compiled: as `expectation`, for sites of guide and model that do not
     match, for data that are not finite and not masked, for programs without parameters, and without NumPyro. Also for a
-    plate whose rows are seen to depend on each other, unless all its draws are reparametrized and have no weights.
+    plate whose rows are seen to depend on each other, unless all its samples are reparametrized and have no weights.
 
     **Example:** The posterior of a Gaussian mean with prior N(0, 1), given three observations of 2, is N(1.5, 0.5²).
 

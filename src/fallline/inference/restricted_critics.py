@@ -125,8 +125,8 @@ def invertible_generator(weights: Any, biases: Any, *, slope: float = 0.5) -> In
     """A generator whose log-density is a network with one more layer (Bai, Ma and Risteski 2019).
 
     **Arguments:** `weights`, of shape (layers, d, d), and `biases`, of shape (layers, d), the first layer first;
-    `slope`, the least slope of the activation, a smooth leaky ReLU. For codes with standard deviations γ other than 1,
-    multiply the columns of the first matrix by them.
+    `slope`, the least slope of the activation, a smooth leaky ReLU. For latent variables with standard deviations γ
+    other than 1, multiply the columns of the first matrix by them.
 
     **Raises:** `InputError` for matrices that are not square or are singular, and for an activation without inverse.
     """

@@ -335,9 +335,11 @@ def sgld_generalization(
     **Arguments:**
     - `learning_rate`: η_t, a number or one for each step.
     - `noise`: σ_t, the standard deviation of the noise in each coordinate, likewise (for SGHMC, that of the velocity).
-    - `clip`: L; `dimension`: d, the number of trained coordinates; `examples`: n.
+    - `clip`: L; `dimension`: d, the number of trained variables; `examples`: n.
     - `sub_gaussian`: R of the loss whose gap is bounded, 1/2 for the 0/1 loss.
     - `steps`: the number of steps, if both `learning_rate` and `noise` are single numbers.
+
+    **Returns:** a `GeneralizationBound` with the bound after each step.
 
     **Raises:** `InputError` for values out of range, and for steps that do not agree.
 

@@ -29,7 +29,7 @@ def expectation(program: Callable[[], Any], key: Any, strategies: Mapping[str, A
     """An unbiased estimate of the mean result of a random program, whose gradient is unbiased too.
 
     It works inside `jit`, `vmap` and `grad`: `jax.grad(lambda t: expectation(lambda: program(t), key))(t)`.
-    With a built-in objective, no row of a plate may depend on the draws of another row. That is not tested here.
+    With a built-in objective, no row of a plate may depend on the samples of another row. That is not tested here.
 
     **Arguments:**
     - `program`: a function without arguments that calls `numpyro.sample` and returns a real scalar.

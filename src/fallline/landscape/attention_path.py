@@ -96,7 +96,7 @@ def attention_path(
 ) -> AttentionPath:
     """Minimize `attention_loss` over W of norm at most R, for growing R, each from the solution before.
 
-    It takes steps towards the point of the ball that the gradient points to (Frank and Wolfe 1956), in float64. The
+    It takes steps toward the point of the ball that the gradient points to (Frank and Wolfe 1956), in float64. The
     loss is not convex: what is found is a local minimum.
 
     **Arguments:**

@@ -96,7 +96,7 @@ class RobustTask(eqx.Module):
         return jnp.sum(one - zero, axis=1)
 
     def linear(self, x: Float[Array, "rows D+1"]) -> Float[Array, " rows"]:
-        """The leak: a linear classifier that is always right, until somebody moves x₀."""
+        """The leak: a linear classifier that is always correct, until x₀ is perturbed."""
         return jnp.asarray(x)[:, 0]
 
     def attack_leak(self, x: Float[Array, "rows D+1"], y: Int[Array, " rows"], radius: Any) -> Float[Array, "rows D+1"]:
@@ -106,7 +106,7 @@ class RobustTask(eqx.Module):
     def attack_hidden(
         self, x: Float[Array, "rows D+1"], y: Int[Array, " rows"], radius: Any
     ) -> Float[Array, "rows D+1"]:
-        """Move the hidden coordinates towards the nearest nodes of the other class."""
+        """Move the hidden coordinates toward the nearest nodes of the other class."""
         return _to_other_class(self, jnp.asarray(x), jnp.asarray(y), radius)
 
 
@@ -124,6 +124,8 @@ def computational_robustness(
     **Arguments:** `dimension` — D; `hidden` — the number r of hidden directions; `nodes` — q, the more, the harder;
     `noise` — σ, at most a sixth of the gap between the nodes of the classes, by default an eighth; `leak` — τ, 0 for
     none; `key` — a JAX PRNG key or an integer seed, for the directions.
+
+    **Returns:** a `RobustTask`, with its examples, classifiers and attacks.
 
     **Raises:** `InputError` for values out of range.
 

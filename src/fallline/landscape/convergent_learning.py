@@ -250,6 +250,8 @@ def convergent_learning(networks: Sequence[Any]) -> CommonUnits:
 
     **Arguments:** `networks` — at least two arrays of activations on the same examples.
 
+    **Returns:** a `CommonUnits` with the matches of each unit.
+
     **Raises:** `InputError` as `match_units`.
 
     **Example:** The second layer has the first three units of the first in another order, and one unit of its own.

@@ -290,6 +290,8 @@ def deep_linear_width(
     does not change the gradients, because the residual of the fit is orthogonal to all outputs of a network, and it
     gives ℓ − OPT without cancellation.
 
+    **Returns:** a `WidthSweep` with the optimality gaps of all runs.
+
     **Raises:** `InputError` for numbers and data that cannot be used. Warns where η is above the theorem's.
 
     **Example:** At depth 16 gradient descent converges from all three seeds at width 64, and from none at width 2.

@@ -91,6 +91,8 @@ def diversity(
 
     It computes in float64, whatever the model has.
 
+    **Returns:** a `Diversity` with the singular values and the bound.
+
     **Raises:** `InputError` for more predictions than parameters, more than 8,192, or targets of another shape.
 
     **Example:** Random ReLU units give the Jacobian full rank. Identical units do not, and training can stall.
@@ -155,7 +157,7 @@ def diversify(
 ) -> Any:
     """Spread the directions of units: of given weights now, or during a training.
 
-    - `diversify(weights)`: the same n units, one a row, with the same norms, after `steps` steps towards a smaller
+    - `diversify(weights)`: the same n units, one a row, with the same norms, after `steps` steps toward a smaller
       discrepancy: an initial point.
     - `diversify(strength=0.1, where=lambda x: x["w"])`: an Optax transformation that adds the gradient of `strength`
       times the discrepancy. `where` picks the weights among the parameters; chain it before the optimizer.

@@ -158,6 +158,8 @@ def dynamical_stability(
     The conditions apply to interpolating minima. There is a warning if the mean square of the residuals is above 1e-3
     times that of the targets.
 
+    **Returns:** a `Stability` with the properties of H and the conditions.
+
     **Raises:** `InputError` for a step size that is not positive, a batch size outside 1 … n, data without examples or
     of two lengths, or outputs of another shape.
 

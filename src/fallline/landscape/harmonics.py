@@ -164,7 +164,7 @@ class HarmonicSpectrum:
 
     @property
     def is_reliable(self) -> bool:
-        """Whether no share is below 0 or above 1 by more than chance: else the residual has preferred directions."""
+        """Whether no fraction is below 0 or above 1 by more than chance: else the residual has preferred directions."""
         outside = np.maximum(-self.energy, self.energy - 1)
         return bool(np.all(outside <= 2 * self.error + 0.05))
 

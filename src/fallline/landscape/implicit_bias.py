@@ -97,6 +97,8 @@ def implicit_bias(X: Any, y: Any, mirror: Mirror | None = None, x0: Any = None) 
     - `mirror`: a mirror map; the default is `Euclidean()`, which is gradient descent.
     - `x0`: w₀, of shape (d,), or a number for all; by default the minimizer of ψ.
 
+    **Returns:** an `Interpolation`, whose `x` are the weights.
+
     **Raises:** `InputError` for data that are no finite real arrays of these shapes, for a `y` that no linear model
     fits, and for an initial point outside the domain of ψ.
 

@@ -110,10 +110,13 @@ def local_minima_search(
 ) -> MinimaSearch:
     """Search the local minima of a teacher–student network, from many random initializations at once.
 
-    **Arguments:** `teachers` — k, also the dimension of the inputs; `students` — n, at least k and by default k; `key`
-    — a JAX PRNG key or an integer seed; `step_size` — of gradient descent, by default 2/n.
+    **Arguments:** `teachers` — k, also the dimension of the inputs; `students` — n, at least k and by default k;
+    `trials` — the number of searches; `key` — a JAX PRNG key or an integer seed; `step_size` — of gradient descent, by
+    default 2/n.
 
     It computes in float64. 1,000 searches with k = 8 take some ten seconds.
+
+    **Returns:** a `MinimaSearch` with the distinct minima.
 
     **Example:** With eight teacher and eight student units, some runs end at a spurious local minimum.
 

@@ -1,4 +1,4 @@
-"""From where an optimizer stopped to a minimum on kinks, for networks of ReLUs.
+"""An active-set Newton method for minima of ReLU networks at nondifferentiable points (kinks).
 
 The minima of a loss with ReLUs lie on kinks, where some pre-activations z_b are exactly 0. Gradient methods stop near
 these points with a gradient that cannot vanish there. This solver holds a set B of kinks and takes Newton's steps along
@@ -246,11 +246,11 @@ def _units(hessian: Float[Array, "n n"]) -> Float[Array, " n"]:
 
 
 def polish(tolerance: float = 0.0) -> Polish:
-    """From where an optimizer stopped to a minimum on kinks, for networks of ReLUs with up to some thousand parameters.
+    """Refine a point to a nondifferentiable minimum, for ReLU networks with up to some thousand parameters.
 
     Run it in float64, then call `fallline.certify`: `minimize(loss, x, fallline.landscape.polish())`.
 
-    **Arguments:** `tolerance` — it ends where a step promises to lower the loss by at most this part; by default by
+    **Arguments:** `tolerance` — it ends where a step promises to lower the loss by at most this fraction; by default by
     rounding errors.
     """
     check_nonnegative("tolerance", tolerance)

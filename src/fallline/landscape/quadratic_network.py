@@ -119,7 +119,7 @@ def predict(weights: Float[Array, "units d"], inputs: Any) -> Float[Array, " n"]
 class QuadraticFit(Result):
     """A trained network: `weights` W of shape (units, d), the objective's `value`, its `gap` to the global optimum
     (an upper bound), the `rank` of WᵀW, and how training ended. It is a `Result` whose `x` are the weights, and a
-    success if the gap is small beside what was gained on `baseline`, the value without any unit."""
+    success if the gap is small relative to what was gained on `baseline`, the value without any unit."""
 
     weights: Float[np.ndarray, "units d"]
     value: float

@@ -145,6 +145,8 @@ def sample_sparse(
     - `systematic`: False draws independent paths, as the paper does.
     - `key`: a JAX PRNG key or an integer seed.
 
+    **Returns:** a `SparseNetwork` with the model and its error.
+
     **Raises:** `InputError` for other networks, and for one that is 0 everywhere.
 
     **Example:** Sample 100 paths through a network with 2,000 hidden units, of which few have large outgoing weights.

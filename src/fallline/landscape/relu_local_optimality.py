@@ -11,8 +11,8 @@ its piece with every z_b ≤ 0, continued beyond. Let the gradients ∇z_b be li
 | s, in the box [s₋, s₊]       | λ_b / μ_b, in [0, 1]                                        |
 | flat extreme rays            | kinks with λ_b = 0 or λ_b = μ_b, `flat`                    |
 
-1. If no λ exists, the rest of the gradient is a descent direction. If λ_b < 0, the loss falls towards z_b < 0; if λ_b >
-   μ_b, towards z_b > 0. Else it rises to first order across every kink, or is flat on one side.
+1. If no λ exists, the rest of the gradient is a descent direction. If λ_b < 0, the loss falls toward z_b < 0; if λ_b >
+   μ_b, toward z_b > 0. Else it rises to first order across every kink, or is flat on one side.
 2. Along the kinks the Hessian of F + Σ λ_b z_b decides, on the directions orthogonal to all ∇z_b.
 3. A flat side adds a cone of directions, on which the Hessian of the piece there must be copositive (`flat_sides`).
 
@@ -62,7 +62,7 @@ _MOST_FLAT = 12  # flat sides, of which all combinations are tested
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class KinkConditions:
-    """The first-order conditions at a point on m kinks, with n coordinates.
+    """The first-order conditions at a point on m kinks, with n variables.
 
     The kinks of units without any weights are left out, since the loss does not bend there: they are `asleep`.
 
@@ -103,7 +103,10 @@ class KinkConditions:
 def relu_local_optimality(loss: Any, x: PyTree, *, args: tuple = ()) -> KinkConditions:
     """The first-order conditions for a minimum at `x`, which may be on kinks. `fallline.certify` gives the verdict.
 
-    **Arguments:** `loss`: `loss(x, *args) -> scalar`, or a `Problem`; `x`: a pytree of arrays, or a model, in float64.
+    **Arguments:** `loss`: `loss(x, *args) -> scalar`, or a `Problem`; `x`: a pytree of arrays, or a model, in float64;
+    `args`: further arguments of `loss`.
+
+    **Returns:** a `KinkConditions` with the multipliers, and a descent direction if there is one.
 
     **Raises:** `InputError` for kinks that cannot be located, and for operations of which no side can be chosen.
 

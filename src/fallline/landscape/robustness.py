@@ -1,4 +1,4 @@
-"""How a classifier does where its inputs may move a little, and which of several classifiers does best.
+"""The accuracy of a classifier under adversarial attacks, and the most robust of several classifiers.
 
 An example counts as robust if the model has it right, and still after every attack within the radius. Attacks can miss
 a way, so these shares are upper bounds; `fallline.inference.adversarial_risk` has lower ones. Steepest ascent is blind

@@ -137,11 +137,14 @@ def shortest_path(
     **Arguments:**
     - `predict`: `predict(model, inputs) -> outputs`, one row for each example; `start`, `trained`: the model
       before and after, as pytrees of arrays, Equinox or Flax NNX models.
+    - `inputs`: the training examples, with a leading axis of rows.
     - `targets`: of the shape of the outputs. By default those of the trained model, for other than squared losses.
     - `checkpoints`: the model on the way, in order. With few of them the path looks shorter than it was.
     - `constants`: (α, β) that hold everywhere, from `linear_constants`.
 
     There is a warning where α is 0: then the upper bounds say nothing.
+
+    **Returns:** a `TrainingPath` with the distances, misfits and their bounds.
 
     **Raises:** `InputError` for more predictions than parameters, more than 8,192, models of other shapes, and
     `constants` that do not hold at one of the models.

@@ -97,9 +97,12 @@ def training_complexity(
 ) -> LearningCurves:
     """Train the output weights of random units on a target with one harmonic of each degree, and compare with theory.
 
-    **Arguments:** `steps` — after which it is measured; `step_size` — as for `predict_learning_curve`; `key` — a JAX
-    PRNG key or an integer seed. The prediction is for infinitely many units and examples: give many more than a degree
-    has harmonics.
+    **Arguments:** `dimension` — of the inputs; `degrees` — the highest degree of the target; `activation` — of the
+    units; `units`, `examples` — their numbers; `steps` — after which it is measured; `step_size` — as for
+    `predict_learning_curve`; `key` — a JAX PRNG key or an integer seed. The prediction is for infinitely many units and
+    examples: give many more than a degree has harmonics.
+
+    **Returns:** a `LearningCurves` with the predicted and the measured curves.
 
     **Example:** The fraction of each degree, 1 to 4, that is left after 1,000 steps. ReLU units never learn degree 3.
 

@@ -25,7 +25,7 @@ one. A solution exists for almost all tokens of dimension d ≥ max(T − 1, n).
 
 Departures: the paper solves its problems by general software; the duals in `least_norm` are ours.
 
-Use it to see which tokens a trained head has settled on and how far training has come: a fraction near 1 says that only
+Use it to see which tokens a trained head has settled on and how far training has come: a `share` near 1 says that only
 the norm of W still grows. Attention of large models often stays on many tokens; then set a `threshold`.
 """
 
@@ -121,6 +121,8 @@ def transformers_as_svm(
     - `norm`: "frobenius" or "nuclear".
     - `mask`: True where attention may look, of shape (n, T) or (n, m, T); by default everywhere.
 
+    **Returns:** a `TokenSVM` with the matrix and its margin.
+
     **Raises:** `InputError` for data of another kind, and for tokens that no matrix selects: with copies among the
     others, or in the convex hull of these.
 
@@ -203,8 +205,8 @@ def attention_margin(
       Hugging Face model without rotary or relative positions, such as BERT and GPT-2. A bias of its queries is a last
       column of W.
     - `head`: of a layer.
-    - `norm`: "frobenius" or "nuclear". A layer is trained as a product KQᵀ, whose share tends to 1 in the nuclear norm;
-      that takes seconds for hundreds of pairs of a query and a token, and minutes for thousands.
+    - `norm`: "frobenius" or "nuclear". A layer is trained as a product KQᵀ, whose `share` tends to 1 in the nuclear
+      norm; that takes seconds for hundreds of pairs of a query and a token, and minutes for thousands.
     - `threshold`: the least attention of a selected token, such as 1e-3; by default the one with the most is selected.
 
     **Raises:** `InputError` for data of another kind, and where a selected token ties with another one.

@@ -60,6 +60,8 @@ def conv_singular_values(
     - `layout`: `"HWIO"`, as Flax and Keras keep kernels, or `"OIHW"`, as Equinox and PyTorch do. By default
       `"OIHW"` for a PyTorch tensor, and otherwise `"HWIO"`, with a warning if the shape suggests the other.
 
+    **Returns:** the singular values, a vector.
+
     **Raises:** `InputError` for a kernel without four axes or larger than the maps, and for a layer with stride,
     dilation or groups.
 

@@ -26,7 +26,7 @@ On the breast cancer data this lowers the value to a third. The output may have 
 logistic loss the first line of ADMM is coordinate descent in its dual, example after example, where the paper takes
 gradient steps for random blocks of units: the hinge has no gradient at its kink. ADMM solves the sampled program too.
 
-Use it for few examples and inputs, where it proves the optimum, and to go on from a trained network: on the breast
+Use it for few examples and inputs, where it proves the optimum, and to continue from a trained network: on the breast
 cancer data Adam's value of 1.23 fell to 1.11. From nothing Adam finds networks as good there, and sooner. Memory grows
 with the square of the number of examples.
 """
@@ -69,11 +69,11 @@ class ConvexNetwork(Result):
 
     `model`: of the kind of `x0`, else a `DenseNetwork`, which takes rows; `value`: the sum of the losses and half
     the penalty times the squares of all weights; `before`: that of `x0`; `bound`: no network of any width has a
-    lower value, or None where this is not known; `explained`: the share of the targets' variance that is explained, or
-    of the examples on the right side; `units`: how many are not zero. With a radius, value and share hold for the worst
-    inputs. `baseline`: the share that a constant explains; `steps`: of ADMM. With a bound it has converged if the value
-    is within 5% of it; it is also a success if the gap is a thousandth of `constant_loss`, about that of a constant.
-    Without a bound it is a success if it explains more than a constant.
+    lower value, or None where this is not known; `explained`: the fraction of the targets' variance that is explained,
+    or of the examples that are classified correctly; `units`: how many are not zero. With a radius, value and fraction
+    hold for the worst inputs. `baseline`: the fraction that a constant explains; `steps`: of ADMM. With a bound it has
+    converged if the value is within 5% of it; it is also a success if the gap is a thousandth of `constant_loss`, about
+    that of a constant. Without a bound it is a success if it explains more than a constant.
     """
 
     model: Any
@@ -149,6 +149,8 @@ def convex_relu(
     - `key`: a key of `jax.random`, or a seed.
     - `standardize`: whether penalty, radius, value and bound are those of standardized columns of `x`. The model takes
       the columns as they were given. Without it there is a warning where their units decide the answer.
+
+    **Returns:** a `ConvexNetwork` with the model, its value and the lower bound.
 
     **Raises:** `InputError` for other networks, and for "all" where there are more than 10,000: with their number.
 

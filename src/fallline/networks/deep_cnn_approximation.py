@@ -101,6 +101,8 @@ def shallow_to_cnn(model: Any, filter_length: int = 4, radius: float = 1.0) -> C
 
     It computes in float64. **Raises:** `InputError` for another network, and where rounding errors are too large.
 
+    **Returns:** a `ConvolutionalTwin` with the deep `model`.
+
     **Example:**
 
     ```pycon

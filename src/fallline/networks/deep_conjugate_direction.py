@@ -24,8 +24,8 @@ Solving Linear Systems*, ICML 2023 (arXiv 2205.10763), Algorithm 1 and the const
 Guarantee: the error in the norm of A never rises, since each step is an exact search along its direction. How few
 steps are needed rests on the network.
 
-Departures: the network is r plus a correction that starts at 0; from other starts the small one here did not train. The
-paper has 10,000 Ritz vectors and days of training on accelerators; here 800, and some minutes on two cores.
+Departures: the network is r plus a correction that starts at 0; from other initializations the small one here did not
+train. The paper has 10,000 Ritz vectors and days of training on accelerators; here 800, and some minutes on two cores.
 
 It takes fewer steps than conjugate gradients, also on grids that are larger than, or have holes unlike, the one that it
 was trained on. On a CPU it is not faster: a step costs a pass through the network. For standard problems multigrid
@@ -177,7 +177,7 @@ def deep_conjugate_direction(
     - `network`: from `learn_directions`, which trains it on one system of a kind; without one the steps are those of
       conjugate gradients.
     - `tolerance`: the run ends where ‖b − Ax‖ is at most this times ‖b‖; `memory`: see `conjugate_directions`.
-    - `steps`: the most steps; `x0`: a start, by default 0.
+    - `steps`: the step limit; `x0`: the initial point, by default 0.
 
     **Returns:** the `Solution`; its `gradient_norm` is ‖b − Ax‖.
 

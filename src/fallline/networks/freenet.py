@@ -4,7 +4,7 @@ With scores s_p of the classes for each pixel p, from one pass of the network ov
 
     Σ_p w_p · cross-entropy(s_p, y_p) / Σ_p w_p
 
-on a mask w that has the next β labeled pixels of each class. The masks of an epoch share out all labels:
+on a mask w that has the next β labeled pixels of each class. The masks of an epoch partition the labels:
 
     shuffle the pixels of each class;   mask k has those from kβ to (k + 1)β;   take the masks in random order
 
@@ -25,7 +25,7 @@ large ones, which are less noisy. It has a sixth of the paper's channels; Adam w
 the passes, where pass t counts as t³ (O. Shamir and T. Zhang, 2013), in place of the last ones.
 
 Labels of some pixels are left out of the training to measure the map. They are whole patches of touching labels,
-because a pixel beside a known one is no test. For a first look take a support vector machine on means over 5 × 5
+because a pixel next to a known one is no test. For a first look take a support vector machine on means over 5 × 5
 pixels, which needs some seconds; on a noisy synthetic scene it was better up to 20 labels a class.
 """
 
@@ -68,7 +68,7 @@ class LandCover(Result):
     """A map of classes, a `Result` whose `x` are the labels; a success if it is `useful`.
 
     `labels`: the class of each pixel, from 1 on; `probabilities`, of shape (height, width, classes); `names` of the
-    classes; `accuracy`: the fraction that is right of the `tested` labels, which were left out of the training (NaN if
+    classes; `accuracy`: that on the `tested` labels, which were left out of the training (NaN if
     there are none); `guessed`: the fraction that the most common class has of them; `status`: of the training.
     """
 
@@ -99,7 +99,7 @@ class LandCover(Result):
 
     @property
     def useful(self) -> bool:
-        """Whether guessing has so many labels right less than one time in 20; True if nothing was left out to tell."""
+        """Whether guessing reaches this accuracy less than one time in 20; True if nothing was left out to tell."""
         return not self.tested or bool(bdtrc(round(self.accuracy * self.tested) - 1, self.tested, self.guessed) < 0.05)
 
     @property
@@ -139,6 +139,8 @@ def freenet(
     - `width`: the channels of the network at full size; the paper has 96.
     - `held_out`: the largest fraction of the labels of each class that is left out of the training to measure the map.
     - `key`: a JAX PRNG key or an integer seed.
+
+    **Returns:** a `LandCover` with the labels and their held-out accuracy.
 
     **Raises:** `InputError` for data and numbers that cannot be used, and for a class without labels, by its name.
 

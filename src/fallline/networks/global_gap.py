@@ -95,7 +95,7 @@ def global_gap(
     - `x`, `y`: the examples it was trained on, one in each row, and their targets.
     - `penalty`: β, with which half the squares of all weights and biases are added to the sum of the losses.
     - `loss`: "squares" for (f − y)²/2; "hinge" or "logistic" for targets 1 and −1, or 1 and 0.
-    - `patterns`: "all" asks for the proof; a number, for a search from so many units. By default there is a proof if
+    - `patterns`: "all" requires the proof; a number, for a search from so many units. By default there is a proof if
       there are at most 10,000 patterns.
     - `key`: a JAX PRNG key or an integer seed, for the search.
 

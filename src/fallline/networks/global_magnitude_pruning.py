@@ -23,10 +23,9 @@ Guarantee: of all networks with k weights left it is the nearest one. The count 
 Departures: `minimum` is applied exactly, where the official code repeats a rescaling. The baselines of the paper's
 tables are other values of `method`.
 
-Magnitudes are not comparable between layers that are followed by a normalization. Train on after pruning: `masked`
-keeps what was removed at 0. For very small networks it is better to remove whole units, as `torch-pruning` does: on
-digits both ways had 98% right with 8% of the weights after further training, but with 1.5% it had 95%, and this
-one 70%.
+Magnitudes are not comparable between layers that are followed by a normalization. Fine-tune after pruning: `masked`
+keeps what was removed at 0. For very small networks it is better to remove whole units, as `torch-pruning` does: it
+keeps more accuracy at extreme sparsity.
 """
 
 from __future__ import annotations
@@ -84,7 +83,7 @@ class PrunedModel:
 
     @property
     def sparsity(self) -> float:
-        """The share of the weights that was removed."""
+        """The fraction of the weights that was removed."""
         return 1 - sum(layer.kept for layer in self.layers) / sum(layer.weights for layer in self.layers)
 
     @property
@@ -114,12 +113,12 @@ def prune(
     loss: Callable[[Any], Any] | None = None,
     key: Any = 0,
 ) -> PrunedModel:
-    """Remove a share of a model's weights; biases stay.
+    """Remove a fraction of a model's weights; biases stay.
 
     **Arguments:**
     - `model`: a `torch.nn.Module`, an Equinox or Flax NNX model, or any pytree of arrays. It is not changed. Arrays
       with two axes or more are pruned, unless they are named as biases.
-    - `sparsity`: κ, the share to remove, from 0 to below 1.
+    - `sparsity`: κ, the fraction to remove, from 0 to below 1.
     - `method`: `"global"`, or a baseline: `"uniform"`, `"erk"`, `"random"`, `"snip"`, `"grasp"`.
     - `minimum`: the least number of weights that each layer keeps, if it has so many; for methods that choose among all
       layers.
@@ -127,6 +126,8 @@ def prune(
     - `x`: an input, to count multiplications too; for a module, a batch of one, or a mapping of keyword arguments.
     - `loss`: `loss(model) -> number`, which `"snip"` and `"grasp"` need.
     - `key`: of `jax.random`, or a seed, for `"random"`.
+
+    **Returns:** a `PrunedModel` with the pruned copy and its mask.
 
     **Raises:** `InputError` for numbers out of range, for a `minimum` that needs more weights than are to be left, and
     where there is nothing to prune.
@@ -198,9 +199,9 @@ def gradual_pruning(
 ) -> optax.GradientTransformation:
     """An Optax transformation, chained last, that prunes while the model trains.
 
-    After step t the share κ (1 − (1 − t/steps)³) of the weights is removed, the smallest of all layers together; after
-    `steps` the share κ, for good. `every` says how often the weights are chosen anew. Other arguments are those of
-    `prune`.
+    After step t the fraction κ (1 − (1 − t/steps)³) of the weights is removed, the smallest of all layers together;
+    after `steps` the fraction κ, for good. `every` says how often the weights are chosen anew. Other arguments are
+    those of `prune`.
 
     **Raises:** `InputError` for numbers out of range; in `init`, for a `minimum` that needs more weights than are to
     be left.

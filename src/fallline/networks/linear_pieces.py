@@ -44,6 +44,8 @@ def linear_pieces(model: Any, x0: Any, x1: Any) -> LinearPieces:
 
     It computes in float64. **Raises:** `InputError` for networks with other activations.
 
+    **Returns:** a `LinearPieces` with the breakpoints and slopes.
+
     **Example:** The network max(x, 0) − 2 max(x − 1, 0) has three linear pieces between −1 and 3.
 
     ```pycon

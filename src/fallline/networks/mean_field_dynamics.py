@@ -92,6 +92,8 @@ def unit_potential(model: PyTree, X: Any, y: Any, *, key: Any = 0) -> UnitPotent
       also fit noise: try it on others.
     - `key`: a JAX PRNG key or an integer seed, for the initial points of the search.
 
+    **Returns:** a `UnitPotential` with the best unit and its gain.
+
     **Raises:** `InputError` for other networks, and for data that do not fit.
 
     **Example:** The network computes max(x, 0) and the target is |x|. One more unit, max(−x, 0), removes all of the

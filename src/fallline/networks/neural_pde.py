@@ -30,7 +30,7 @@ norm grow by at most η (‖r(u)‖_B + ‖f‖_B) for η ≤ 1. A network with 
 ‖u‖_B/√m. The largest coefficients are never worse than drawn ones.
 
 Departures: without a step size it takes whole steps with (σ − Δ)⁻¹, where σ is the middle of the reaction's slopes.
-They contract however steep the reaction is. The paper has a general convex L(x, u, ∇u) in the place of |∇u|²/2 + R(u).
+They contract however steep the reaction is. The paper has a general convex L(x, u, ∇u) instead of |∇u|²/2 + R(u).
 Training the weights minimizes the H¹ distance from the solution, not E: a trained network need not be 0 on the
 boundary, and E has no minimum at the solution then.
 
@@ -81,8 +81,9 @@ class NeuralSolution(Result):
     """The solution of an equation as a network, a `Result` whose `x` is the network; a success up to an error of 5%.
 
     `network`: from rows of coordinates to the solution there; `error`: its L² distance from the exact solution is at
-    most this part of the solution's norm; `modes_error`: what remains of it with any number of units, since the sines
-    are finitely many; `coefficients`: c, of shape (K, …, K); `barron_norm`: of the solution; `steps` of the descent.
+    most this fraction of the solution's norm; `modes_error`: what remains of it with any number of units, since the
+    sines are finitely many; `coefficients`: c, of shape (K, …, K); `barron_norm`: of the solution; `steps` of the
+    descent.
     """
 
     network: CosineNetwork
@@ -143,7 +144,9 @@ def neural_pde(
       by "adam". The error is then measured at random points.
     - `key`: of `jax.random`, or a seed, for drawing and training.
 
-    It computes in 64 bits. **Raises:** `InputError` for functions that fail or return something else.
+    It computes in float64. **Raises:** `InputError` for functions that fail or return something else.
+
+    **Returns:** a `NeuralSolution` with the network and its error bound.
 
     **Example:** Solve −u″ + u³ = f on [0, 1], with f chosen so that the solution is sin(πx).
 

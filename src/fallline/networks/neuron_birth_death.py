@@ -26,7 +26,7 @@ are fixed points. For finite n it fluctuates by the order of 1/√n.
 Departures: `rate` is relative to the largest mean of |V| so far, so that the units of the loss do not matter. The unit
 with the lowest V is never removed. The optimizer's moments move with each unit, and new units have none.
 
-Use it for wide layers whose training stalls. Copies cannot reach where no unit is: after a bad initial point only new
+Use it for wide layers whose training stalls. Copies cannot reach where no unit is: after a bad initialization only new
 units help. Gradients of small batches have noisy potentials, which remove good units late in the training: set
 `quench`. Where Adam does not stall it is faster alone: on handwritten digits, with 64 units and batches of 32, its loss
 after 1000 steps was two thirds of that with births and deaths, and both ended at the same accuracy.
@@ -86,6 +86,8 @@ def birth_death(
     - `prior`: a function from a key to parameters whose units are new ones, such as the model's initializer. By default
       they are normal numbers as large as those of the units now.
     - `key`: an integer seed or a JAX PRNG key.
+
+    **Returns:** an Optax transformation.
 
     **Raises:** `InputError` for other arguments; in `init`, for parameters that do not fit `units`.
 

@@ -1,4 +1,4 @@
-"""How many inputs does a classifier have right, whatever small change is made to them? Two numbers enclose that share.
+"""The robust accuracy of a classifier, between its certified accuracy and its accuracy under attack.
 
 No attack has broken more of them; and for so many linear bounds prove f_y − f_j > 0 for all other classes j, in the
 whole ball of changes.
@@ -42,12 +42,12 @@ _MOST = 4096  # units of a layer whose bounds are computed: their number squared
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class RobustAccuracy:
-    """Which share of the examples a model has right if inputs may change.
+    """The accuracy of a model when its inputs may be perturbed.
 
     **Fields:** `radii`; `clean` — the fraction without changes; `attacked` — for each radius the fraction that no
-    attack has broken; `proved` — that for which no change within the radius can; `unseen` — the fraction of `attacked`
-    that is not proved and where the scores are constant around the input, so that the attack was blind; `reason` — why
-    nothing is proved, or "".
+    attack has broken; `proved` — the certified accuracy, that for which no change within the radius can; `unseen` — the
+    fraction of `attacked` that is not certified and where the scores are constant around the input, so that the attack
+    was blind; `reason` — why nothing is certified, or "".
     """
 
     radii: Float[np.ndarray, " radii"]
@@ -84,11 +84,11 @@ def robust_accuracy(
     prove: bool = True,
     key: Any = 0,
 ) -> RobustAccuracy:
-    """How many examples does a classifier have right if each input may change by so much?
+    """Bounds on the robust accuracy of a classifier: the accuracy under PGD attacks, and the certified accuracy.
 
     **Arguments:**
     - `model`: an Equinox or Flax NNX model, or another function of JAX, from an input to a score for each class; or a
-      list of `(weights, bias)` with ReLUs between. It is right where the score of `y` is above all others. A
+      list of `(weights, bias)` with ReLUs between. It is correct where the score of `y` is above all others. A
       `torch.nn.Module` is attacked in evaluation mode, with its own autograd.
     - `X`, `y`: inputs, one in each row, and their labels 0, 1, 2, …
     - `radii`: one or several, in the norm `p`, 2 or infinity.

@@ -66,7 +66,7 @@ def adversarial(
     upper: Any = None,
     key: Any = None,
 ) -> Callable[..., Any]:
-    """The same loss at the worst inputs nearby: put it in the place of `loss` in any training loop.
+    """The loss of adversarial training, at the worst inputs nearby: use it for `loss` in any training loop.
 
     **Arguments:**
     - `loss`: `loss(model, x, y)` or `loss(model, (x, y))`, with further arguments if need be. The inputs come first. It
@@ -78,6 +78,8 @@ def adversarial(
     - `lower`, `upper`: bounds on the inputs. Inputs outside are rejected, or have the loss NaN inside `jit`.
     - `key`: of `jax.random`, for attacks that start at random points, not at the inputs. Each step of the training
       needs another one: call `adversarial` in the function for the step, where `radius` may grow too.
+
+    **Returns:** a function with the arguments and results of `loss`.
 
     **Raises:** `InputError` for values out of range.
 

@@ -73,7 +73,7 @@ _EVERY = 10  # steps between two choices of the weights that are kept
 
 
 class Architecture(NamedTuple):
-    """What the theorem asks for: hidden layers, their width and the nonzero weights, up to constants; the rate φ_n."""
+    """What the theorem requires: hidden layers, their width and the nonzero weights, up to constants; the rate φ_n."""
 
     layers: int
     width: int
@@ -180,6 +180,8 @@ def sparse_relu(
     - `nonzeros`: s. By default 100, 30, 10 and 5% of the weights are tried on a fifth of the examples.
     - `starts`: trainings for each s, from different weights; `steps` of each.
     - `key`: a JAX PRNG key or an integer seed.
+
+    **Returns:** a `SparseRegression` with the model and its held-out error.
 
     **Raises:** `InputError` for data that do not fit or whose differences are lost in JAX's precision, for a network of
     another form, and for networks too large for the memory.

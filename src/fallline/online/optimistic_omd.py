@@ -33,8 +33,8 @@ Departures: G is measured where it is not given, as the largest gradient norm be
 V has reached D²L² this adds O(D²L) to the regret. The constants in the step sizes are recalled, not checked against
 the paper's text. The implicit update for losses that are not smooth is left out.
 
-Use it on a stream whose nature is not known: independent draws, slow drift, sudden changes. If the losses are known to
-be independent draws, gradient descent with a tuned step has several times less regret. Where the target moves, the
+Use it on a stream whose nature is not known: i.i.d. samples, slow drift, sudden changes. If the losses are known to
+be i.i.d. samples, gradient descent with a tuned step has several times less regret. Where the target moves, the
 steps of the strongly convex case are soon too short to follow; those of the convex case follow often better than the
 mixture, which has the guarantee. The constants of the exp-concave case are cautious: on logistic losses, which have a
 small α, the convex case has less regret for thousands of rounds.
@@ -121,6 +121,8 @@ def optimistic_omd(
     - `moving`: whether the best point moves, so that no fixed one is good.
     - `horizon`: with `moving`, the number of rounds if it is known; after them the method starts again for twice as
       many. The other cases need none.
+
+    **Returns:** a `Learner`.
 
     **Raises:** `InputError` for a set that is not bounded, numbers out of range, and more than one of the last cases.
 

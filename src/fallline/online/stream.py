@@ -53,7 +53,7 @@ class Played(Result):
     - `regret`: Σ f_t(x_t) − Σ f_t(best), over the rounds where both are finite. For convex losses it is at most
       `regret_at_most` against any fixed point; infinite where a loss is not finite.
     - `skipped`: the number of rounds whose loss or gradient was not finite, from which nothing was learned.
-    - `state`: after the last round, to go on with: `learner.play(state)` is the next point.
+    - `state`: after the last round, to resume from: `learner.play(state)` is the next point.
     - `is_exact`: whether `best` is known to have the least loss, to 1% of that and of the regret.
     """
 

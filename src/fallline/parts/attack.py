@@ -1,4 +1,4 @@
-"""The worst inputs near given ones: projected steepest ascent within a ball, on any loss of the inputs.
+"""Adversarial examples by projected gradient ascent (PGD) within a ball, on any loss of the inputs.
 
 From z₀ = x, or from random points of the ball, each step goes up the gradient g of the row's own loss and back into
 the ball B of radius ε and into the box of allowed inputs:
@@ -54,9 +54,9 @@ def worst_inputs(
     """The worst point that was found in the ball around each row of x, and its loss.
 
     It can be used inside `jit`, `vmap` and a loss that is differentiated: the result counts as constant there. A step
-    costs one gradient, a start one more evaluation, and a key another one. Beside the model it needs a few arrays as
-    large as x, however many the steps and starts. Without `jit` a second call compiles nothing if `loss` is the same
-    function, or the same with other arrays: an Equinox module, or a `jax.tree_util.Partial`.
+    costs one gradient, each restart one more evaluation, and a key another one. In addition to the model it needs a few
+    arrays as large as x, however many the steps and starts. Without `jit` a second call compiles nothing if `loss` is
+    the same function, or the same with other arrays: an Equinox module, or a `jax.tree_util.Partial`.
 
     **Arguments:**
     - `loss`: from inputs of the shape of x to one number for each row, which depends on that row alone. To prefer
@@ -64,8 +64,8 @@ def worst_inputs(
     - `radius`: ε, a number or one for each row; `p`: 2 or infinity. All axes but the first belong to a row.
     - `step_size`: a constant length a, a number or one for each row.
     - `lower`, `upper`: bounds on the inputs, numbers or arrays that broadcast with x, which lies between them.
-    - `key`: of `jax.random`, or a seed, for random points to start from, beside which x counts too; without it the
-      start is x.
+    - `key`: of `jax.random`, or a seed, for random points to start from, in addition to x itself; without it the attack
+      starts at x.
     - `starts`: the number of random starts, one after another.
 
     A row whose loss is NaN wherever it was evaluated stays, with the loss NaN.

@@ -1,4 +1,4 @@
-"""Columns on an equal footing, for methods that compare rows by distance or direction but have no unit of their own.
+"""Rescaling of columns, for methods that compare rows by distance or direction but have no unit of their own.
 
 Columns that share a unit, such as pixels or a network's features, stay as they are: their sizes carry information.
 """

@@ -115,7 +115,7 @@ def hutchinson(product: Product, like: PyTree, key: Array, probes: int, law: str
 
     Both are unbiased, with standard errors. Only one random vector is in memory at a time.
 
-    **Raises:** `InputError` for less than one probe, or another law.
+    **Raises:** `InputError` for less than one probe, or another distribution.
 
     **Source:** M. F. Hutchinson (1990), *A stochastic estimator of the trace of the influence matrix*.
     """
@@ -181,7 +181,7 @@ def lanczos_quadrature(
     vectors are orthogonalized again if necessary, so that no Ritz value appears twice.
 
     **Arguments:**
-    - `product`: symmetric `v -> H v`; `like`: a real pytree of n coordinates in all.
+    - `product`: symmetric `v -> H v`; `like`: a real pytree of n variables in all.
     - `steps`: k, at most n; polynomials of degree 2k − 1 are integrated exactly for each probe's own measure.
 
     **Raises:** `InputError` where `steps` or `probes` is below 1, `steps` is above n, or the basis larger than memory.

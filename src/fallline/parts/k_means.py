@@ -140,7 +140,7 @@ def _lloyd_state(x: Float[Array, "k d"], here: Pass, calls: Calls, done: Bool[Ar
 
 
 def lloyd() -> Lloyd:
-    """Lloyd's algorithm for a `KMeans` problem; the starting point is an array of k centers, of shape (k, d).
+    """Lloyd's algorithm for a `KMeans` problem; the initial point is an array of k centers, of shape (k, d).
 
     A step moves each center to the mean of its points. It takes one pass over the data, which also gives value and
     gradient of the new centers, and counts as one gradient. The run ends when a step has not changed any assignment:
@@ -150,7 +150,7 @@ def lloyd() -> Lloyd:
 
 
 def k_means_plus_plus(key: Array | int, data: Any, k: int) -> Float[Array, "k d"]:
-    """Choose `k` starting centers among the rows of `data` by k-means++, with one candidate for each center.
+    """Choose `k` initial centers among the rows of `data` by k-means++, with one candidate for each center.
 
     **Arguments:** `key` — a key of `jax.random`, or a seed; `data` of shape (n, d), real; `k` from 1 to n.
 

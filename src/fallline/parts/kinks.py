@@ -1,4 +1,4 @@
-"""How far a point is from the kinks of its objective.
+"""How far a point is from the nondifferentiable points (kinks) of its objective.
 
 `core.tracing.pieces` gives numbers that are zero exactly at a kink, the gaps. If the gradient of a gap g has norm s,
 the kink is at a distance of about |g| / s.

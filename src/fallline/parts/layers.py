@@ -52,7 +52,7 @@ class Cut(NamedTuple):
 
 
 def cut(network: Callable[[Array], Array], x: Array, after: Sequence[Array] | None = None) -> Cut:
-    """Evaluate a network at the input `x`, with the arrays `after` in the place of what its activations return.
+    """Evaluate a network at the input `x`, with the arrays `after` instead of what its activations return.
 
     All results are affine functions of `x` and `after`. By default `after` is what the activations do return.
 

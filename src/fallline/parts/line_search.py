@@ -13,7 +13,7 @@ __all__ = ["Searched", "armijo"]
 
 
 class Searched(NamedTuple):
-    """The step γ, 0 where none was short enough; the value there; how many values were asked."""
+    """The step γ, 0 where none was short enough; the value there; the number of evaluations."""
 
     step: Float[Array, ""]
     value: Float[Array, ""]
@@ -33,7 +33,7 @@ def armijo(
     """The first γ = γ̄, γ̄δ, γ̄δ², … with φ(γ) ≤ φ(0) − ργΔ.
 
     **Arguments:**
-    - `along`: φ, the objective on the way; `value`: φ(0).
+    - `along`: φ, the objective along the line; `value`: φ(0).
     - `decrease`: Δ ≥ 0, what a model predicts for γ = 1. With −φ'(0) it is the usual rule of Armijo.
     - `share`: ρ; `first`: γ̄; `shrink`: δ; all in (0, 1], ρ and δ below 1.
     - `most`: how many steps are tried.

@@ -66,7 +66,7 @@ __all__ = [
 
 
 def check_moment(argument: str, value: Any) -> None:
-    """Refuse anything but a number above 1 and at most 2 (tracers pass)."""
+    """Raise for anything but a number above 1 and at most 2 (tracers pass)."""
     check_nonnegative(argument, value)
     if not is_traced(value) and not 1 < float(value) <= 2:
         raise InputError(argument, value, "a number above 1, at most 2")
@@ -79,7 +79,7 @@ class Mirror(eqx.Module):
     dual: ClassVar[bool] = True
 
     def check(self, prox: Prox) -> None:
-        """Refuse an h whose composite step has no closed form."""
+        """Raise for an h whose composite step has no closed form."""
         name, known = type(self).__name__, ", ".join(kind.__name__ for kind in self.closed)
         if not isinstance(prox, Prox):
             got = f"the class {prox.__name__}" if isinstance(prox, type) else type(prox).__name__
@@ -88,7 +88,7 @@ class Mirror(eqx.Module):
             raise InputError("prox", type(prox).__name__, f"{known}: the other steps of {name} have no closed form")
 
     def check_start(self, x: PyTree) -> None:
-        """Refuse a point where ψ has no gradient."""
+        """Raise for a point where ψ has no gradient."""
         for leaf in jax.tree.leaves(x):
             if not trees.is_floating(leaf):
                 raise InputError("params", trees.describe(leaf), "floating arrays")
@@ -98,7 +98,7 @@ class Mirror(eqx.Module):
         raise NotImplementedError
 
     def gradient(self, x: PyTree) -> PyTree:
-        """∇ψ(x), in at least 32 bits."""
+        """∇ψ(x), in at least float32."""
         raise NotImplementedError
 
     def inverse(self, y: PyTree) -> PyTree:

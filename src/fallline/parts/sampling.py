@@ -25,7 +25,7 @@ def key_of(seed: Any, who: str) -> Array:
 
 
 def unit_vector(key: Array, n: int, dtype: Any) -> Array:
-    """A uniform point on the unit sphere of `n` real coordinates, shape `(n,)`."""
+    """A uniform point on the unit sphere of `n` real variables, shape `(n,)`."""
     g = jax.random.normal(key, (n,), dtype)
     return g / jnp.linalg.norm(g)
 
@@ -33,7 +33,7 @@ def unit_vector(key: Array, n: int, dtype: Any) -> Array:
 def uniform_ball(key: Array, like: PyTree, radius: Any) -> PyTree:
     """A uniform point in the Euclidean ball: a Gaussian direction times `radius` · U^(1/n).
 
-    **Arguments:** `like` — a pytree whose real coordinates (a complex entry counts twice) span the
+    **Arguments:** `like` — a pytree whose real variables (a complex entry counts twice) span the
     ball; the result has its shapes and dtypes.
     """
     direction, length = jax.random.split(key)

@@ -1,4 +1,4 @@
-"""Surrogate losses: functions of random choices whose derivatives are right on average.
+"""Surrogate losses: functions of random choices whose derivatives are unbiased.
 
 The gradient of E f(z), with z drawn from p, has a term f(z) ∇log p(z) that differentiating one draw of f misses.
 The score surrogate leaves the value of a draw as it is and adds that term to its derivatives of every order.
@@ -35,15 +35,15 @@ def score_surrogate(value: Array, log_probability: Array, baseline: ArrayLike = 
 
 
 def bernoulli_alternatives(value: Array, probability: Array) -> tuple[Array, Array]:
-    """The other side of each coin and its weight, both of shape `(1, *value.shape)`: d/dp = f(1) − f(0)."""
+    """The other outcome of each Bernoulli and its weight, of shape `(1, *value.shape)`: d/dp = f(1) − f(0)."""
     return (1 - value)[None], ((1 - 2 * value) * _change(probability))[None]
 
 
 def normal_alternatives(key: Array, mean: Array, scale: Array) -> tuple[Array, Array]:
-    """Three alternatives to each normal draw z and their weights, both of shape `(3, *mean.shape)`.
+    """Three alternatives to each normal sample z and their weights, both of shape `(3, *mean.shape)`.
 
-    d/dμ = (f(μ + σW) − f(μ − σW)) / (σ √(2π)) and d/dσ = (f(μ + σM) − f(z)) / σ, where W has Rayleigh's law and M the
-    double-sided law of Maxwell. `scale` has the shape of `mean`.
+    d/dμ = (f(μ + σW) − f(μ − σW)) / (σ √(2π)) and d/dσ = (f(μ + σM) − f(z)) / σ, where W has the Rayleigh distribution
+    and M the double-sided Maxwell distribution. `scale` has the shape of `mean`.
     """
     a, b, c = jax.random.normal(key, (3, *mean.shape), mean.dtype)
     rayleigh, maxwell = jnp.sqrt(a**2 + b**2), jnp.sign(c) * jnp.sqrt(a**2 + b**2 + c**2)

@@ -1,4 +1,4 @@
-"""The trust-region subproblem, from a spectrum or from products alone, and the rule for the radius.
+"""The trust-region subproblem, from a spectrum or from Hessian–vector products, and the rule for the radius.
 
 The model is q(s) = cᵀs + ½ sᵀΛs, in coordinates in which the Hessian is the diagonal matrix Λ. Its minimum over
 ‖s‖ ≤ Δ is s = −(Λ + μ)⁻¹ c, where μ ≥ 0 makes Λ + μ positive semidefinite (Moré and Sorensen 1983). For many
@@ -82,8 +82,8 @@ def truncated_step(
 ) -> tuple[Float[Array, " n"], Float[Array, ""], Bool[Array, ""], Int[Array, ""]]:
     """A step that lowers the model at least as much as the best one along the gradient.
 
-    **Arguments:** `product` — v ↦ Hv; `tolerance` — the path ends where the model's gradient is shorter than this part
-    of the first one; `most` — the largest number of products.
+    **Arguments:** `product` — v ↦ Hv; `tolerance` — the path ends where the model's gradient is shorter than this
+    fraction of the first one; `most` — the largest number of products.
 
     **Returns:** the step, the decrease of the model, whether the step ends on the boundary, the number of products.
     """

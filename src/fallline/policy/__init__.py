@@ -1,4 +1,4 @@
-"""Policies: an agent, or a team of them, learns from rewards how to act in a simulated environment."""
+"""Reinforcement learning: policy gradients for one agent, and for cooperative multi-agent tasks."""
 
 from .bayesian_network_actor_critic import bayesian_network_actor_critic, team_ppo
 from .environment import Environment, as_environment

@@ -1,11 +1,11 @@
-"""A team learns to act together: each agent sees what its parents in a graph have chosen, and the graph is learnt too.
+"""Cooperative multi-agent learning: each agent sees the actions of its parents in a DAG, which is learned too.
 
     π(a | s) = Π_i π_i(a_i | s, a_j for the parents j of i)
 
-Without edges these are independent agents; a complete graph can represent any joint policy. For a game in tables,
+Without edges these are independent agents; a complete graph can represent any joint policy. For a tabular game,
 `MarkovGame` has the exact return and its gradient under any fixed graph. In a simulator, PPO trains the policy and the
-network that draws a graph for each observation. With the ratio r_i of agent i's probability now to that when it acted,
-and the team's normalized advantage A, it minimizes the mean of
+network that samples a graph for each observation. With the ratio r_i of agent i's probability now to that when it
+acted, and the team's normalized advantage A, it minimizes the mean of
 
     −min(r_i A, clip(r_i, 0.8, 1.2) A) − β entropy(π_i) + (V − target)²/2,    plus α |density − ρ_t|
 
@@ -21,18 +21,18 @@ The last term anneals the graph: ρ_t falls from 1 to 0 in 40 stages, so that th
 Source: D. Chen and Q. Zhang, *Context-Aware Bayesian Network Actor-Critic Methods for Cooperative Multi-Agent
 Reinforcement Learning*, ICML 2023: the tabular policy gradient, and the practical method on top of MAPPO.
 
-Guarantee: for softmax tables, a fixed graph and small enough steps, the exact gradient converges to a Nash equilibrium,
-which need not be the best joint policy. There is none for PPO or for a learnt graph.
+Guarantee: for tabular softmax policies, a fixed graph and small enough steps, the exact gradient converges to a Nash
+equilibrium, which need not be the best joint policy. There is none for PPO or for a learned graph.
 
-Departures: each graph is stored with the actions taken on it, and PPO's ratios use that graph; the authors' code draws
-another at the update. The networks have no memory, and an agent adds up its parents' messages. Episodes are played to
-their end, where the value is 0, and the critic sees all observations and the time. Minibatches are drawn with
-replacement. The temperature of the graph's sampler is 1. In the place of |density − ρ_t| stands the cross-entropy of
+Departures: each graph is stored with the actions taken on it, and PPO's ratios use that graph; the authors' code
+samples another at the update. The networks have no memory, and an agent adds up its parents' messages. Episodes are
+played to their end, where the value is 0, and the critic sees all observations and the time. Minibatches are drawn with
+replacement. The temperature of the graph's sampler is 1. |density − ρ_t| is replaced by the cross-entropy of
 the edges with "closed" while the graph is too dense, and with "open" while it is too sparse. Each edge is pushed the
 same way as in the paper, but the push does not vanish for one that has become almost sure, which otherwise stays open.
 
 Use it where agents must agree on one of several good joint actions. Try `graph="empty"` too: it is cheaper, and a graph
-does not always gain. A learnt graph depends on the observations of all agents, so they need each other's at run time,
+does not always help. A learned graph depends on the observations of all agents, so they need each other's at run time,
 until `policy.independent()` takes it away.
 """
 
@@ -180,14 +180,14 @@ def team_ppo(
     anneal: int | None = None,
     sparsity: float = 0.1,
 ) -> TeamPPO:
-    """PPO with one critic for a team, as a solver of a `TeamProblem`, for `minimize` and `sweep`.
+    """Multi-agent PPO with a centralized critic, as a solver of a `TeamProblem`, for `minimize` and `sweep`.
 
     **Arguments:**
     - `step_size`: Adam's, for policy, graph and critic.
     - `episodes`, `updates`, `batch_size`: a step of the solver plays `episodes` episodes, and then makes `updates`
-      updates, each on `batch_size` of the moves played.
-    - `entropy`: the weight of the bonus for keeping several actions likely.
-    - `anneal`: the step by which a learnt graph should have lost its edges, such as 70% of the run. The measure
+      updates, each on `batch_size` of the transitions.
+    - `entropy`: the weight of the entropy bonus.
+    - `anneal`: the step by which a learned graph should have lost its edges, such as 70% of the run. The metric
       `density` says whether it has; raise `sparsity`, the weight of that penalty, if not.
 
     **Raises:** `InputError` for a number out of range.
@@ -216,13 +216,13 @@ def bayesian_network_actor_critic(
     key: Array | int = 0,
     **options: Unpack[StopOptions],
 ) -> Training:
-    """Train a team of agents that share their reward.
+    """Train a team: cooperative agents that share their reward.
 
     **Arguments:**
     - `environment`: an `Environment` with `agents`, or one of JaxMARL; see `as_environment`.
     - `graph`: who sees whose action, as for `TeamPolicy`.
     - `solver`: a `team_ppo(...)`. With `team_ppo(anneal=140)` the agents learn to do without the graph.
-    - `discount`: the factor by which a reward counts less for each step that it comes later.
+    - `discount`: the discount factor per step, in [0, 1).
     - `steps`, `every`, `key`, and `options` such as `checkpoint`: as for `minimize`.
 
     **Returns:** a `Solution` whose `x` is a `TeamPolicy`. Its history has `total_reward` and the graph's `density`.

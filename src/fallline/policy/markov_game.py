@@ -1,4 +1,4 @@
-"""A team's game that is small enough for tables: its exact return, the best return, and the Nash gap."""
+"""A tabular cooperative Markov game: its exact return, the best return, and the Nash gap."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class MarkovGame(Problem):
     A point has a table of logits for each agent, with the axes `(states, A₁, …, Aₙ)`; the axis of another agent whom
     it does not see has length 1. `start(key)` makes one. Gradient descent on this problem is the exact Bayesian
     network policy gradient, and any other solver runs on it too. A small gradient does not prove an equilibrium, since
-    a softmax is flat wherever it is sure: ask `nash_gap`.
+    a softmax is flat wherever it saturates: use `nash_gap`.
 
     **Arguments:**
     - `transitions`: `(states, A₁, …, Aₙ, states)`, the probability of each next state after a joint action.

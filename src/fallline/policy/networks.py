@@ -51,7 +51,7 @@ class Policy(eqx.Module):
     policy is linear); `key`, a key or a seed; `standardize`: whether observations that are not of a size near 1 in some
     episodes with random actions are centered and scaled inside the policy, by its `observation_units`.
 
-    **Raises:** `InputError` for widths that are not a tuple of whole numbers above 0.
+    **Raises:** `InputError` for widths that are not a tuple of positive integers.
     """
 
     body: Network

@@ -146,7 +146,7 @@ class EpisodeProblem(Problem):
 class PolicyProblem(EpisodeProblem):
     """The return of one agent's policy, as a problem for `minimize` and `sweep`. A point is a model like `Policy`.
 
-    The measures are means over episodes on fixed keys, which training never sees: `value`, minus the discounted return,
+    The metrics are means over episodes on fixed keys, which training never sees: `value`, minus the discounted return,
     and `total_reward`, the plain sum of an episode's rewards, whose standard error is `uncertainty`. Measuring counts
     as one `value` and plays all these episodes, so pass `every=50` or so to `minimize`.
     `calls.environment_step` counts the steps of training.

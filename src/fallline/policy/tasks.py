@@ -22,8 +22,9 @@ _MOST_PACKETS = 5
 def point_mass() -> Environment:
     """A mass on a line, to be pushed to the origin and held there for 40 steps.
 
-    It starts at rest at p = ±1, with noise of deviation 0.1. The observation is tanh of (p, v), and the real action a
-    gives the force F = tanh a. Then v ← 0.9 v + 0.3 F, then p ← p + 0.3 v, and the reward is exp(−2p²) − 0.05 F².
+    It starts at rest at p = ±1, with noise of standard deviation 0.1. The observation is tanh of (p, v), and the real
+    action a gives the force F = tanh a. Then v ← 0.9 v + 0.3 F, then p ← p + 0.3 v, and the reward is exp(−2p²) − 0.05
+    F².
     """
     return Environment(_place_mass, _push_mass, (), 40)
 
@@ -49,7 +50,7 @@ def coordination_game(agents: int = 2, graph: Any = "complete") -> MarkovGame:
     more than `agents // 2`, the team gets 3 for more zeros and 2 for more ones. Elsewhere it gets 1 for more ones, or
     nothing. So agreeing on ones is a trap that no agent can leave alone.
 
-    **Raises:** `InputError` for fewer than 2 or more than 8 agents, and for a `graph` that `MarkovGame` refuses.
+    **Raises:** `InputError` for fewer than 2 or more than 8 agents, and for a `graph` that `MarkovGame` rejects.
     """
     check_count("agents", agents, 2)
     if (agents := int(agents)) > _MOST_AGENTS:
@@ -65,7 +66,7 @@ def aloha() -> Environment:
     """Ten radio stations on a grid of 2 × 5, each of which waits (0) or sends (1) in each of 20 steps.
 
     A station observes its own backlog: one packet at first, another with probability 0.6 in each step, five at most.
-    The team gets 0.1 for a packet sent while the neighbours are silent, and −10 for each pair of neighbours that send
+    The team gets 0.1 for a packet sent while the neighbors are silent, and −10 for each pair of neighbors that send
     together, whose packets stay. Silence earns 0, and no policy earns more than 10. The rules follow the description
     of the task in the literature, and are not checked against its authors' simulator.
     """

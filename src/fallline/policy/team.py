@@ -1,4 +1,4 @@
-"""The policy of a team whose agents act one after another along a graph, and its return as a problem."""
+"""The joint policy of cooperative agents that act in the order of a DAG, and its return as a problem."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def _sizes(environment: Environment) -> tuple[int, ...]:
 class TeamPolicy(eqx.Module):
     """π(a | o) = Π_i π_i(a_i | o_i, observations and actions of the parents of i), from one network for all agents.
 
-    `policy(observations, key)` draws the actions `(agents,)` for observations `(agents, features)`.
+    `policy(observations, key)` samples the actions `(agents,)` for observations `(agents, features)`.
 
     **Arguments:**
     - `environment`: that of a team; see `as_environment`.
@@ -100,7 +100,7 @@ class TeamPolicy(eqx.Module):
         return jax.random.gumbel(keys[1], (*shape, agents, actions), dtype), of_graphs
 
     def act(self, observations: Array, allowed: Array | None, noise: tuple[Array, Array]) -> tuple[Array, Notes]:
-        """Draw a graph, and let the agents act in its order."""
+        """Sample a graph, and let the agents act in its order."""
         observations = self.standardized(observations)
         drawn, own = self.graph.draw(observations, noise[1]), self._own(observations)
         mask = jnp.ones(noise[0].shape, bool) if allowed is None else jnp.asarray(allowed, bool)
@@ -137,7 +137,7 @@ class TeamPolicy(eqx.Module):
 class TeamProblem(EpisodeProblem):
     """The return of a `TeamPolicy`, as a problem for `minimize` and `sweep`.
 
-    Arguments, measures and account are those of `PolicyProblem`. One more measure, `density`, is the share of the
+    Arguments, metrics and counts are those of `PolicyProblem`. One more metric, `density`, is the fraction of the
     possible edges that the team used, from 0 for independent agents to 1. Graphs are measured without their noise.
 
     **Raises:** `InputError` for a discount outside [0, 1), and for the environment of a single agent.

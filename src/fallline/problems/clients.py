@@ -42,7 +42,7 @@ def clients(
 
     **Arguments:**
     - `data`: a table whose header names its columns. By default ten people's watches during seven exercises.
-    - `client`, `label`: the columns that say whose a row is, and its class, as names or numbers. A fifth of each
+    - `client`, `label`: the columns with the client of a row and with its class, as names or numbers. A fifth of each
       client's rows is held out for testing.
     - `features`: the columns to predict from, separated by commas. By default all other columns of numbers, except
       those that count the rows.

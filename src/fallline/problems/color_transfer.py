@@ -119,7 +119,7 @@ def color_transfer(
     **Arguments:**
     - `data`, `like`: image files. By default scikit-learn's `china.jpg` gets the colors of `flower.jpg`.
     - `levels`: of the grid on which colors are collected, for each of red, green and blue.
-    - `eta`: how closely the plan follows the shortest way, in units of the largest distance of two colors.
+    - `eta`: the inverse of the entropic regularization, in units of the largest distance of two colors.
     - `megapixels`: a larger image is reduced to this size.
 
     **Raises:** `InputError` for a file that is no image, or a number out of range.

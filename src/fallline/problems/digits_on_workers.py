@@ -29,9 +29,9 @@ def digits_on_workers(
 ) -> Instance:
     """Classify the digits by one hidden layer of tanh units and a softmax, with many workers.
 
-    **Arguments:** `workers`, their number; `batch_size`, the images that a worker draws in a round; `hidden`, the
+    **Arguments:** `workers`, their number; `batch_size`, the images that a worker samples in a round; `hidden`, the
     number of units; `by_label` sorts the images, so that each worker has few different digits; `exact` makes the
-    results equal bit for bit to those of real processes.
+    results bitwise identical to those of real processes.
 
     **Raises:** `InputError` for numbers out of range.
     """

@@ -1,4 +1,4 @@
-"""Forecast a series, with intervals that allow for a short record.
+"""Forecast a time series, with intervals that include the uncertainty of the parameters.
 
     f(x) = mean over t of (yₜ − x₀ − Σₖ xₖ yₜ₋ₖ)²
 
@@ -46,7 +46,8 @@ def forecast(
     - `ahead`: how many steps.
     - `lags`: on how many earlier values one depends, 1 by default, or on which: `1,12,13` for months with a season.
     - `level`: the probability of the intervals.
-    - `bootstrap`: correct the bias of least squares, for a short record that wanders. The check is made without it.
+    - `bootstrap`: correct the bias of least squares, for a short series near a random walk. The check is made without
+      it.
     - `time`: the column that orders the rows, or False for the order of the file. By default the first one with dates,
       or one with a name such as `year`.
     - `read`: options of the table reader (`fallline.data.options.TableOptions`), such as `{"decimal": "comma"}`.

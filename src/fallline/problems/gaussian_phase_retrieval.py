@@ -29,9 +29,9 @@ def _intensity_loss(
 
 
 def gaussian_phase_retrieval(measurements: int = 500, dimension: int = 50, seed: int = 0) -> Instance:
-    """Recover a random unit signal in `dimension` coordinates from `measurements` exact intensities.
+    """Recover a random unit signal of length `dimension` from `measurements` exact intensities.
 
-    **Arguments:** `seed` draws signal and measurements; the start has its own key.
+    **Arguments:** `seed` draws signal and measurements; the initial point has its own key.
 
     **Raises:** `InputError` for numbers out of range.
     """

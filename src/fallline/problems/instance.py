@@ -1,4 +1,4 @@
-"""The form of a built-in problem: an objective with data, a start, and facts about the solution."""
+"""The form of a built-in problem: an objective with data, an initial point, and facts about the solution."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class Instance:
 
     **Fields:**
     - `problem`: the objective, with its lower bound and symmetry for certificates.
-    - `start`: `key -> x0`, a starting point in JAX's default precision.
+    - `start`: `key -> x0`, an initial point in JAX's default precision.
     - `description`: the objective and the data in a sentence or two.
     - `answer`: what is known about the solution, in words.
     - `measure`: `x -> {name: number or words}`, for example the distance from the solution, or an accuracy.

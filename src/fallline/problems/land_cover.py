@@ -33,9 +33,10 @@ def land_cover(data: str | None = None, labels: str | None = None, updates: int 
     - `data`: a `.mat` or `.npz` file with an image (height, width, bands) and labels (height, width): the classes 1, 2,
       …, and 0 where it is not known; perhaps with their `names`. By default a small synthetic scene.
     - `labels`: another file, with the labels.
-    - `updates`: how often the network is changed; `seed`: for its start, and for which labels are left out to test it.
+    - `updates`: the number of training steps; `seed`: for the initialization, and for which labels are left out to test
+      it.
 
-    The scores are computed in 32 bits.
+    The scores are computed in float32.
 
     **Raises:** `InputError` for a file that cannot be used, and for a class without labels.
     """

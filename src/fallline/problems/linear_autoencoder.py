@@ -68,7 +68,7 @@ def widen_autoencoder(x: Weights, rank: int) -> Weights:
 def linear_autoencoder(rank: int = 10, scale: float = 0.1) -> Instance:
     """A linear autoencoder with `rank` hidden units on the centered digits.
 
-    **Arguments:** `rank` k, 1 to 64; `scale`, the standard deviation of the random start.
+    **Arguments:** `rank` k, 1 to 64; `scale`, the standard deviation of the random initialization.
 
     **Raises:** `InputError` for numbers out of range.
     """

@@ -47,9 +47,9 @@ def missing_entries(
 
     **Arguments:**
     - `data`: a table, or a `.npz`, `.npy` or `.mtx` file, with the known entries (`data.files.read_matrix`). By
-      default 60 × 60 pixels of the hyperspectral scene Indian Pines in 200 bands, where the share `known` is known.
+      default 60 × 60 pixels of the hyperspectral scene Indian Pines in 200 bands, where the fraction `known` is known.
     - `rank`: the rank of the completed matrix.
-    - `held_out`: the share of the entries of `data` that is not used, to measure the error with it; `seed` draws it.
+    - `held_out`: the fraction of the entries of `data` that is not used, to measure the error with it; `seed` draws it.
     - `noise`: the largest relative misfit of the known entries with which a run counts as converged.
     - `read`: options of the table reader (`fallline.data.options.TableOptions`), such as `{"decimal": "comma"}`.
 

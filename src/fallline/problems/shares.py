@@ -1,4 +1,4 @@
-"""Shares of known parts: what is each signal a mixture of?
+"""Linear unmixing: each signal as a mixture of known endmembers.
 
     f(X) = Σᵢ ‖yᵢ − Σⱼ xᵢⱼ pⱼ‖² / Σᵢ ‖yᵢ‖²,   xᵢⱼ ≥ 0 and Σⱼ xᵢⱼ = 1
 
@@ -131,7 +131,7 @@ def shares(data: str | None = None, noise: float = 0.1) -> Instance:
       By default the 21,025 pixels of the hyperspectral scene Indian Pines, and the mean spectra of its 16 classes.
     - `noise`: the largest relative misfit of the signals with which a run counts as converged.
 
-    Shares are at least 0, and those of a signal add up to 1.
+    Abundances are at least 0, and those of a signal add up to 1.
 
     **Raises:** `InputError` for a file that cannot be used, or a number out of range.
     """

@@ -240,7 +240,7 @@ class Squared(Loss):
 
 
 class Absolute(Loss):
-    """Σ |u − y|, of linear measurements with outliers; the sub-gradient has 0 where u = y."""
+    """Σ |u − y|, of linear measurements with outliers; the subgradient has 0 where u = y."""
 
     phaseless: ClassVar[bool] = False
 

@@ -144,7 +144,7 @@ class Recovery(Problem):
         return jnp.where(jnp.isfinite(found), found, jnp.inf)
 
     def beside_mean(self, x: PyTree) -> BesideMean:
-        """The misfit beside that of the mean of the data; of the entries of a matrix, beside its columns' means."""
+        """The misfit relative to that of the data's mean; for the entries of a matrix, of its columns' means."""
         off, y, kept = self._compared(x)
         columns = self.op.column_numbers
         groups = () if columns is None else (columns, self.op.shape[1])

@@ -65,8 +65,8 @@ def recover(
       `"spectral"`, `"signs"` for low rank; `"random"`), a function `(problem, key) -> x0`, or a point. `"auto"` is
       `"optimal"` for intensities, `"spectral"` for low rank, else `"random"`.
     - `solver`: any solver; by default gradient descent with the step size of the loss's paper. Step sizes do not depend
-      on the units of the data. With the default solver, start and rule, a real matrix with uneven or correlated
-      columns is made orthogonal first; `x` is in the units that were given, history and state are not.
+      on the units of the data. With the default solver, initialization and rule, a real matrix with uneven or
+      correlated columns is made orthogonal first; `x` is in the units that were given, history and state are not.
     - `noise`: the largest relative misfit, ‖A(x) − y‖ / ‖y‖, with which a run counts as converged. Above it the answer
       does not explain the data, and the status is "poor fit". So it is where the misfit is above 2.5 times `noise`
       relative to that of the mean of the data, for a matrix of the means of its columns.

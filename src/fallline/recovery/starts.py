@@ -1,4 +1,4 @@
-"""Starting points: leading eigenvectors of weighted covariances of the measurements, or random points.
+"""Initial points: leading eigenvectors of weighted covariances of the measurements, or random points.
 
 An initial point is a function `(problem, key) -> x0`. Those for intensities compute the leading eigenvector of
 
@@ -96,8 +96,8 @@ STARTS: dict[str, Weights] = {
 def start(name: str, *, alpha: float = 3.0, real: bool | None = None, steps: int = _LANCZOS_STEPS) -> Start:
     """An initial point for intensities, one of `STARTS`.
 
-    **Arguments:** `alpha` — α of the truncated start; `real` — whether the signal is real: by default if the operator
-    is; `steps` — Lanczos steps, each with one product with A and one with A*.
+    **Arguments:** `alpha` — α of the truncated initialization; `real` — whether the signal is real: by default if the
+    operator is; `steps` — Lanczos steps, each with one product with A and one with A*.
 
     **Raises:** `InputError` for an unknown name.
     """

@@ -59,23 +59,23 @@ def minimize(
     progress: bool | str = "auto",
     throw: bool = False,
 ) -> Solution:
-    """Minimize an objective from a starting point.
+    """Minimize an objective from an initial point.
 
     Without a solver the default one is used, which needs no settings (`trust_region`). The point where it ends is
-    certified; from a saddle the run goes on. It has converged only where the certificate finds no way down.
+    certified; from a saddle the run continues. It has converged only where the certificate finds no descent direction.
 
     **Arguments:**
     - `problem`: a callable `fn(x, *args) -> scalar`, or a `Problem`, such as `Residuals(model, x, y)` for a fit. The
-      default solver also takes functions written in NumPy, and computes their derivatives by differences.
+      default solver also takes functions written in NumPy, and computes their derivatives by finite differences.
     - `x0`: any pytree of floating or complex arrays, or an Equinox or Flax NNX model. Its dtype is the dtype of the
       run. The default solver computes in float64 from Python's numbers and NumPy's float64, whatever JAX is set to.
     - `solver`: another method, such as `optimizer(optax.adam, learning_rate=1e-2)`. Its result is not certified.
-    - `lower`, `upper`: bounds: a number for all coordinates, or a pytree like `x0`, in which leaves may be missing.
-      A start beyond them is moved to them. Only the default solver takes them, and `fixed` and `starts`.
+    - `lower`, `upper`: bounds: a number for all variables, or a pytree like `x0`, in which leaves may be missing.
+      An initial point outside them is moved to them. Only the default solver takes them, and `fixed` and `starts`.
     - `constraints`: a function `c(x, *args)` whose results should all be 0; or SciPy's `LinearConstraint` or
       `NonlinearConstraint`; or a list of these. An interior-point method solves such problems.
     - `fixed`: what stays as it is in `x0`: flags in a pytree like `x0`, such as `{"c": True}`.
-    - `starts`: further starts: a pytree like `x0` with one more leading axis. The
+    - `starts`: further initial points (multistart): a pytree like `x0` with one more leading axis. The
       solution is the lowest minimum, and `minima` has the certificates of all that were found, up to 10.
     - `args`, `has_aux`: further arguments of the callable; whether it returns `(scalar, aux)`.
     - `steps`: the step limit: by default 10,000, or 1,000 for another solver.
@@ -85,14 +85,15 @@ def minimize(
       `fold_in(key, t)`.
     - `record`: names of the scalars to keep in the history: what the problem measures (the default: `value` and
       `gradient_norm`), scalars of the solver's state, or counts such as `calls.gradient`. If the solver does not
-      compute a measure itself, the loop does, and `calls` includes the cost. Inside `jit`, `vmap` and derivatives the
+      compute a metric itself, the loop does, and `calls` includes the cost. Inside `jit`, `vmap` and derivatives the
       default solver keeps only what is named here.
-    - `every`: steps between two records: 1 by default, or one pass over the data for minibatches. Measures that the
+    - `every`: steps between two records: 1 by default, or one pass over the data for minibatches. Metrics that the
       solver does not compute are known at the records only, so stopping rules are checked only there.
     - `callback`: called with a `Progress` about twice a second, as a `Monitor` may be; a true answer ends the run.
     - `checkpoint`: a folder for this run alone, or a `Checkpoint`. The run is saved there every few seconds; the same
-      call then continues it, and ends with the same bits as a run without a break. A run that ended at its step limit
-      continues with a larger `steps`. If the folder cannot be written, a warning says so and the run goes on.
+      call then continues it, and the result is bitwise identical to that of an uninterrupted run. A run that ended at
+      its step limit continues with a larger `steps`. If the folder cannot be written, a warning says so and the run
+      continues.
     - `progress`: a bar on stderr; `"auto"` shows it in a terminal after a second.
     - `throw`: raise `RunError` unless the run converged.
 
@@ -100,7 +101,7 @@ def minimize(
 
     **Returns:** a `Solution`. With the default solver it has a `certificate`, and for `Residuals` or a negative
     log-likelihood the `uncertainty` of the parameters; both are None inside `jit` and `vmap`. A diverging run stops at
-    the step where a measure is no longer finite, and returns the point before it (inside `jit`: the last point known to
+    the step where a metric is no longer finite, and returns the point before it (inside `jit`: the last point known to
     be finite). The first Ctrl-C ends the run and returns the current point. The history keeps at most about 100,000
     records: when there are more, every second one is dropped, except the last one and the one with the lowest value.
 

@@ -1,4 +1,4 @@
-"""`race`: compare several solvers on one problem, from the same starts and with the same keys, at equal cost.
+"""`race`: benchmark solvers on one problem, from the same initial points and keys, at equal cost.
 
 The cost counts the oracle calls that a method makes itself. The calls that the loop makes for records and stopping
 rules are free, so that a method pays nothing for being measured.
@@ -105,7 +105,7 @@ class Race:
       the runs that had started.
     - `keys`: as passed to `race`.
     - `cost`: what each run could spend, in gradients.
-    - `weights`, `minibatch_share`: the price of one call of each oracle; a minibatch costs its weight times its share
+    - `weights`, `minibatch_share`: the cost of one call of each oracle; a minibatch costs its weight times its fraction
       of the data.
     - `measure`: the name of what is compared, the problem's first measure.
     - `interrupted`: whether Ctrl-C or the limit on `seconds` ended the race early.
@@ -123,7 +123,7 @@ class Race:
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """The heads of the table."""
+        """The column headings of the table."""
         return (*COLUMNS, *next(iter(self.metrics.values()), {}))
 
     @functools.cached_property
@@ -149,11 +149,11 @@ class Race:
         return sorted(rows, key=lambda row: (np.isnan(row.value), row.value))
 
     def with_weights(self, weights: Mapping[str, float]) -> Race:
-        """The same runs compared under other prices, up to the largest cost that all of them reached.
+        """The same runs compared under other cost weights, up to the largest cost that all of them reached.
 
-        **Arguments:** `weights`: new prices of one call, by oracle name; the others stay as they are.
+        **Arguments:** `weights`: new costs of one call, by oracle name; the others stay as they are.
 
-        **Raises:** `InputError` for an unknown oracle or a negative price, and where all calls are free.
+        **Raises:** `InputError` for an unknown oracle or a negative weight, and where all calls are free.
         """
         other = dataclasses.replace(self, weights=cost_vector(weights, self.weights))
         ended = [(run, other._spent(run)) for runs in self.solutions.values() for run in runs]
@@ -248,32 +248,47 @@ def race(
     metrics: Mapping[str, Callable[[PyTree], Any]] = MappingProxyType({}),
     progress: bool | str = "auto",
 ) -> Race:
-    """Run several solvers until each has spent the same cost on oracle calls.
+    """Benchmark several solvers: run them until each has spent the same cost on oracle calls.
 
-    **Arguments:** as for `minimize`, except
-    - `x0`: a start for all runs, or a function that makes a start of each key.
+    **Arguments:**
+    - `problem`, `args`, `has_aux`, `steps`: as for `minimize`.
+    - `x0`: the initial point of all runs, or a function that makes one from each key.
     - `solvers`: a dictionary from names, as the results show them, to solvers. Of several solvers under one name, such
-      as one for each learning rate, the one with the lowest median stays. By default the solver of `minimize` runs
-      beside those that are used most: L-BFGS, and Adam with three learning rates.
+      as one for each learning rate, the one with the lowest median stays. By default the solver of `minimize` is
+      compared with L-BFGS, and Adam with three learning rates.
     - `cost`: what each run may spend, in gradients; a run ends with the step that reaches it.
-    - `weights`: the price of one call by oracle name. By default a gradient costs 1, a value 0.5, a Hessian–vector
-      product 2 and a minibatch 1 times its share of the data; the problem's `prices` hold those of other oracles.
+    - `weights`: the cost of one call by oracle name. By default a gradient costs 1, a value 0.5, a Hessian–vector
+      product 2 and a minibatch 1 times its fraction of the data; the problem's `prices` hold those of other oracles.
       Only the calls of the method itself count, not those of the loop for the records.
     - `keys`: seeds or keys; every solver runs with each of them.
-    - `stop`: a rule that may end a run earlier; with None only a method's own test does. A `time_limit` in it holds
-      for each run anew.
+    - `stop`: a rule that may end a run earlier; with None only a method's own test does. A `time_limit` in it applies
+      to each run separately.
     - `seconds`: a time limit for the whole race, compiling included, which ends it as Ctrl-C does.
     - `metrics`: further numbers to show, by name: functions of a point, such as the accuracy on held-out data. They are
-      tried once on the first start, and computed at the end of each run.
+      tried once on the first initial point, and computed at the end of each run.
     - `progress`: one bar for the whole race.
 
     Where a method does not compute the value itself, for example with minibatches, it is known at the records only:
     one for each pass over the data, or more in a short race. Where neither solver nor problem is random, keys with the
-    same start share one run.
+    same initial point share one run.
 
     **Returns:** a `Race`. After the first Ctrl-C it has the runs that had started.
 
     **Raises:** `InputError` before anything is compiled where an argument cannot be used.
+
+    **Example:** Within a budget of 100 gradients, L-BFGS gets further than gradient descent on Rosenbrock's function.
+
+    ```pycon
+    >>> import fallline as fl
+    >>> import optax
+    >>> def loss(x):
+    ...     return 100 * (x[1] - x[0] ** 2) ** 2 + (1 - x[0]) ** 2
+    >>> solvers = {"descent": fl.optimizer(optax.sgd, learning_rate=1e-3), "lbfgs": fl.optimizer(optax.lbfgs)}
+    >>> result = fl.race(loss, [-1.2, 1.0], solvers, cost=100)
+    >>> [row.name for row in result.table()]  # the best first
+    ['lbfgs', 'descent']
+
+    ```
     """
     if is_traced((x0, args)) or is_inside_jit():
         raise InputError("race", "a traced value", "a call outside jit and vmap")

@@ -31,6 +31,8 @@ def save(path: str | Path, solution: Solution) -> None:
 
     **Arguments:** `path` — of the file; `solution` — with a point of arrays in dictionaries, lists and tuples.
 
+    **Returns:** None. `load` reads the file.
+
     **Raises:** `InputError` for anything else, such as a model (save its arrays), and where nothing can be written.
 
     **Example:**
@@ -56,7 +58,22 @@ def save(path: str | Path, solution: Solution) -> None:
 def load(path: str | Path) -> Solution:
     """Read a solution that `save` has written, with NumPy arrays.
 
+    **Arguments:** `path` — of the file.
+
+    **Returns:** the `Solution`, without `state` and `aux`.
+
     **Raises:** `CheckpointError` where the file is missing or damaged; `InputError` where it holds something else.
+
+    **Example:** The certificate is saved with the point.
+
+    ```pycon
+    >>> import fallline as fl
+    >>> fl.save("parabola.fit", fl.minimize(lambda x: (x - 3) ** 2, 0.0))
+    >>> solution = fl.load("parabola.fit")
+    >>> print(round(float(solution.x), 3), solution.certificate.verdict)
+    3.0 local minimum
+
+    ```
     """
     arrays, about = read_arrays(_file(path))
     if about.get("kind") != _KIND:

@@ -201,6 +201,9 @@ def trust_region() -> TrustRegion:
 
     It needs no settings, leaves strict saddles, and ends where Newton's step changes the value by rounding errors only.
 
+    **Returns:** a solver for `minimize`, `sweep`, `race` and `sequence`. It runs compiled, and its result is not
+    certified.
+
     **Example:**
 
     ```pycon

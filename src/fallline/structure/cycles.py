@@ -1,4 +1,4 @@
-"""Graphs as matrices of weights: functions that are 0 without cycles, the repair of a graph, and the KKT conditions.
+"""Graphs as matrices of weights: acyclicity functions, the repair of a graph, and the KKT conditions.
 
 W_ij ≠ 0 is the edge i → j. With A = |W|,
 
@@ -48,7 +48,7 @@ class Repaired(NamedTuple):
 
 
 def acyclicity(weights: Any, kind: str = "logdet") -> Acyclicity:
-    """How far a graph is from having no cycles: 0 where it has none.
+    """The acyclicity function h of a graph: 0 exactly for a DAG.
 
     **Arguments:** `weights`, of shape (d, d): W; `kind`: "logdet", "exp" or "poly".
 

@@ -22,9 +22,9 @@ Source: T. Uscidda and M. Cuturi, *The Monge Gap: A Regularizer to Learn All Tra
 
 Guarantee: if Δ and the gap at ε = 0 are both 0, T is an optimal map from x to y. For training there is none.
 
-Departures: Δ and M are in units of the spread of the points, so that λ does not depend on the user's. For the squared
-distance, M is computed for centered clouds, which does not change it, but its ε. The term of the divergence that does
-not depend on T is left out.
+Departures: Δ and M are in units of the standard deviation of the points, so that λ does not depend on the user's. For
+the squared distance, M is computed for centered clouds, which does not change it, but its ε. The term of the divergence
+that does not depend on T is left out.
 
 Use it to move points that were not there when it was learned, or in the loss of any network, by `gap`. To match two
 given clouds, `sinkhorn_newton_sparse` is faster. With ε > 0 the gap is never 0: compare at equal `epsilon`, or take

@@ -41,10 +41,10 @@ _PRODUCTS = 1000  # the most products with the plan for a derivative
 class Plan(eqx.Module, Result):
     """A matrix of shape (n, m) that says how much of each source goes to each target; it is never stored.
 
-    **Fields:** `kernel`, the costs times η; `u`, `v`, with P_ij = exp(u_i + v_j − ηC_ij); `a`, `b`, the sums that
-    the rows and columns should have; `eta`; `tolerance`, the marginal error that was to be reached, and the `steps`
-    that were taken; `offset`, a constant that was taken out of the costs in `kernel` where it is large.
-    It is a `Result` whose `x` is the dense matrix, and a success if its sums are right.
+    **Fields:** `kernel`, the costs times η; `u`, `v`, with P_ij = exp(u_i + v_j − ηC_ij); `a`, `b`, the marginals of
+    rows and columns; `eta`; `tolerance`, the marginal error that was to be reached, and the `steps` that were taken;
+    `offset`, a constant that was taken out of the costs in `kernel` where it is large. It is a `Result` whose `x` is
+    the dense matrix, and a success if it meets its marginals.
 
     It can be made and used inside `jit` and `vmap`, and differentiates in costs, points and weights.
     """
@@ -133,7 +133,7 @@ class Plan(eqx.Module, Result):
 
     @property
     def marginal_error(self) -> Float[Array, ""]:
-        """How far the sums of rows and columns are from `a` and `b`, as a fraction of all that is moved."""
+        """How far the marginals are from `a` and `b`, as a fraction of the total mass."""
         rows, columns = self.kernel.sums(self.u, self.v)
         return (jnp.sum(jnp.abs(rows - self.a)) + jnp.sum(jnp.abs(columns - self.b))) / jnp.sum(self.a)
 

@@ -39,7 +39,7 @@ def sinkhorn(
 
     **Arguments:**
     - `costs`: `transport.costs(x, y)`.
-    - `a`, `b`: the sums, of shapes (n,) and (m,), with equal totals; by default all equal.
+    - `a`, `b`: the marginals, of shapes (n,) and (m,), with equal totals; by default all equal.
     - `eta`: η > 0, in units of one over the costs.
     - `x0`: a plan for similar data, such as that of the last batch, which saves most of the steps.
     - `tolerance`: it ends when the `marginal_error` is at most this,

@@ -2,7 +2,7 @@
 
 Solves min_P ⟨P, C⟩ + (1/η) Σ P_ij log P_ij over plans with row sums a and column sums b. The plan is
 P_ij = exp(η(x_i + y_j − C_ij) − 1), and x and y are the maximum of a concave function f. After Sinkhorn's updates,
-which bring P close to a sparse matrix, Newton's method solves with P_s, the largest entries of P, in the place of P:
+which bring P close to a sparse matrix, Newton's method solves with P_s, the largest entries of P, instead of P:
 
     [diag(P1)  P_s      ] [dx]         [a − P1 ]
     [P_sᵀ      diag(Pᵀ1)] [dy] = 1/η · [b − Pᵀ1]
@@ -119,7 +119,7 @@ def sinkhorn_newton_sparse(
       By default 1200; outside `jit` that is for the range without extreme costs, such as those of a forbidden pair.
     - `tolerance`: the marginal error that ends the run; at least η times the machine epsilon.
     - `steps`: the most Newton steps at the last η.
-    - `warm_up`: Sinkhorn updates at the last η, in place of the initial point with growing η.
+    - `warm_up`: Sinkhorn updates at the last η, in place of the initialization with growing η.
     - `density`: Newton's system keeps this fraction of the plan's entries, the largest; or
     - `threshold`: those of at least this fraction of their row. By default it keeps all that the memory holds.
     - `growing`: whether more are kept, by a factor of 2, after each step that does not halve the error.

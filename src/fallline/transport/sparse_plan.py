@@ -59,8 +59,8 @@ class SparsePlan(eqx.Module, Result):
       it is the best of all.
     - `steps`: of the solver for the bound.
 
-    It is a `Result` whose `x` is the dense matrix. It is a success if its sums are right, its `gap` is a small part of
-    what it saves on the independent plan, and no extreme costs have blurred it at the default γ.
+    It is a `Result` whose `x` is the dense matrix. It is a success if it meets its marginals, its `gap` is a small part
+    of what it saves on the independent plan, and no extreme costs have blurred it at the default γ.
     """
 
     lines: Cost
@@ -145,7 +145,7 @@ class SparsePlan(eqx.Module, Result):
 
     @property
     def marginal_error(self) -> Float[Array, ""]:
-        """How far the sums of rows and columns are from what they should be, as a fraction of all that is moved."""
+        """How far the marginals are from their targets, as a fraction of the total mass."""
         across = jnp.zeros_like(self.sums).at[self.places].add(self.entries)
         off = jnp.sum(jnp.abs(jnp.sum(self.entries, axis=1) - self.masses)) + jnp.sum(jnp.abs(across - self.sums))
         return off / jnp.sum(self.masses)

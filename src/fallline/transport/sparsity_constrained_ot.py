@@ -88,7 +88,7 @@ def sparsity_constrained_ot(
     - `dual`: whether the dual problem is solved, not the semi-dual one.
     - `unbalanced`: the marginals across the sparse lines, with `dual` both marginals, may differ from the weights, at a
       cost of this times their Kullback–Leibler divergence (in the units of `gamma`). The totals may differ then.
-    - `batch_size`: so many lines are drawn for each step of Adam; by default L-BFGS sees all. `key`: for the draws.
+    - `batch_size`: so many lines are drawn for each step of Adam; by default L-BFGS sees all. `key`: for this sampling.
     - `tolerance`: the marginal error that ends the run; `steps`: the maximum number of steps of the solver.
     - `standardize`: as for `sinkhorn_newton_sparse`.
 

@@ -15,7 +15,7 @@ As γ → 0 this finds the most probable x for each y, and R becomes −σ² log
 | paper | here                                                           |
 |-------|----------------------------------------------------------------|
 | f_θ   | `LearnedProximal`, a function of a signal                      |
-| ψ_θ   | `LearnedProximal.potential`, of signals in units of the samples' spread |
+| ψ_θ   | `LearnedProximal.potential`, of signals in units of the samples' scale  |
 | R     | σ² `LearnedProximal.prior`                                     |
 | σ     | `noise`                                                        |
 | γ     | `gammas`, in units of σ√n for signals of n numbers             |
@@ -27,7 +27,7 @@ Guarantee: f is a proximal map for any weights. In the limit of small γ, perfec
 is the one of −σ² log p. With α > 0, `plug_and_play` with proximal gradients or ADMM converges to critical points.
 
 Departures: weights that must not be negative are projected by Optax after each update, as in the paper, but start
-larger. The learning rate falls within each stage. The network sees signals in units of the samples' spread.
+larger. The learning rate falls within each stage. The network sees signals in units of the samples' standard deviation.
 
 Use it where examples are plenty and their density is wanted, or a denoiser with which `plug_and_play` converges.
 For denoising alone an unconstrained network is better. On digits of 8 × 8 pixels the prior rose with noise, but not for
@@ -208,7 +208,7 @@ def learned_proximal_networks(
     - `noise`: σ, the standard deviation of the noise to be removed; by default half that of the samples.
     - `kind`: `"dense"`, or `"convolutional"` for grids, also of other sizes than the samples'.
     - `hidden`: the width of a layer, 64 by default; or its channels, 16. `layers`: K, at least 1.
-    - `sharpness`: β, of the softplus; `convexity`: α; both see signals in units of the samples' spread.
+    - `sharpness`: β, of the softplus; `convexity`: α; both see signals in units of the samples' standard deviation.
     - `gammas`: γ of each stage of matching, falling, in units of σ√n; by default 0.5, 0.4, 0.3, 0.2, 0.1 for single
       numbers, and 6.4, 3.2, 1.6, 0.8 for signals. With none the training ends after the first stage, at medians.
     - `steps`: of Adam, half of them in the first stage; `batch_size`: samples in each; `key`: for all that is random.

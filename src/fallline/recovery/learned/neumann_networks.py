@@ -4,7 +4,7 @@ The measurements are y = Xβ + ε with a known X, and there are examples of sign
 
     (XᵀX + R)⁻¹ Xᵀy = Σ_j (I − ηXᵀX − ηR)ʲ ηXᵀy
 
-A Neumann network stops after B blocks, has a network R in the place of ηR, the same in each block, and learns it and η:
+A Neumann network stops after B blocks, has a network R instead of ηR, the same in each block, and learns it and η:
 
     b₀ = ηXᵀy,      b_j = b_{j−1} − ηXᵀX b_{j−1} − R(b_{j−1}),      β̂ = b₀ + b₁ + … + b_B
 
@@ -33,8 +33,8 @@ Guarantee: if XXᵀ = I and the signals lie in a union of subspaces, there is a 
 is within (1 − η)^{B+1} ‖Xβ‖ of the best. With a linear R the series and gradient descent are equal.
 
 Departures: η begins at 1/‖X‖² and λ at 0.1 ‖X‖². The loss is the mean squared error, the step size of Adam falls to 0
-along a cosine, and the weights decay: without that the network learned the examples by heart. The noise is that of the
-given measurements, not drawn anew. Up to 1,024 coordinates T is exact; beyond, it is ten steps of conjugate gradients.
+along a cosine, and the weights decay: without that the network memorized the examples. The noise is that of the
+given measurements, not resampled. Up to 1,024 variables T is exact; beyond, it is ten steps of conjugate gradients.
 
 Use it where there are some hundred example signals or more, and X is known. On handwritten digits it is some 3 dB
 better than the Wiener filter, and as good as unrolled gradient descent, not better. Photographs need a convolutional
@@ -163,8 +163,8 @@ class Restorer(Result):
     - `mean_error`: the error of the mean of the signals; `offset`: the signal and its measurements that are taken out
       before the network, which is that mean where it is far from 0.
 
-    It is a `Result` whose `x` is the restorer itself, and a success if it is better than the mean, and not much worse
-    than the Wiener filter.
+    It is a `Result` whose `x` is the trained network itself, and a success if it is better than the mean, and not much
+    worse than the Wiener filter.
     """
 
     op: Operator

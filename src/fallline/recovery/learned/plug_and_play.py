@@ -1,4 +1,4 @@
-"""Plug-and-play recovery: measurements y = Ax + noise of a real signal, and any denoiser f in the place of a prior.
+"""Plug-and-play recovery: measurements y = Ax + noise of a real signal, and any denoiser f instead of a prior.
 
     min_x ½‖Ax − y‖²/g + ρ R(x),      f(v) = argmin_x ½‖x − v‖² + R(x)
 
@@ -178,7 +178,7 @@ def plug_and_play(
     - `strength`: ρ, for all but `"pgd"`: the variance of the measurements' noise, divided by g and by that of the noise
       that the denoiser removes.
     - `tolerance`: the run ends where the steps still to come are about this times ‖x‖ in all, judging by how fast they
-      shrink; `steps`: the most steps.
+      shrink; `steps`: the step limit.
     - `noise`: the largest relative misfit, ‖Ax − y‖ / ‖y‖, with which a run counts as converged; see `recover`.
 
     **Returns:** the `Solution`, with its `misfit`; `x` is the signal.

@@ -135,6 +135,8 @@ def overparam_matrix_sensing(
 
     A step is one gradient; the change costs one more.
 
+    **Returns:** a solver for `minimize`.
+
     **Raises:** `InputError` for values out of range.
 
     **Example:** Recover a matrix of rank 1 with factors of rank 3.

@@ -1,4 +1,4 @@
-"""The sub-gradient method with a small initialization: low-rank matrices from measurements with outliers, rank unknown.
+"""The subgradient method with a small initialization: low-rank matrices from measurements with outliers, rank unknown.
 
 Solves min f(U) = (1/m) ‖y − A(UUᵀ)‖₁ over U of shape (n, r'), where y = A(X*) + s. Here X* ⪰ 0 has an unknown rank r ≤
 r', and s has outliers of any size on a fraction p of the measurements, or dense noise. From an initial point of size α
@@ -9,7 +9,7 @@ r', and s has outliers of any size on a fraction p of the measurements, or dense
 
     η_t = η₀ ρᵗ / ‖Q_t‖_F     geometric, for unknown noise
     η_t = η₀ f(U_t)           in proportion to the loss, where it falls to 0: no noise
-    η_t = η₀                  constant: ends in a neighbourhood
+    η_t = η₀                  constant: ends in a neighborhood
 
 | paper     | here                                            |
 |-----------|-------------------------------------------------|
@@ -28,7 +28,7 @@ Guarantee: for Gaussian Aᵢ and m ≳ n r² / (1 − p)² up to logarithms, for
 error falls linearly to a power of α; with Gaussian noise σ it ends near √(σ² n r² / m), though the global minima
 of f fit the noise. The exact constants and exponents are recalled, not checked against the paper's text.
 
-Departures: the factor 2 of the sub-gradient 2QU is taken into the step size; the last two step sizes are in units in
+Departures: the factor 2 of the subgradient 2QU is taken into the step size; the last two step sizes are in units in
 which X* has norm 1 and the entries of the Aᵢ variance 1, so that the run is the same in all units. `growth`,
 `check_schedule` and the test that ends a run are ours: it ends when a geometric step is below `tolerance`, if U
 explains the data by then.

@@ -3,8 +3,8 @@
     u = A x,   ⟨A x, v⟩ = ⟨x, A* v⟩
 
 Signals and measurements can have any shape. `gain` is the mean eigenvalue of A*A, Σᵢ ‖aᵢ‖² / n. For every operator here
-A*A / gain is the identity on average. Losses, starts and steps are scaled by it, so that the same numbers work for
-Gaussian rows, Fourier masks and sampled entries.
+A*A / gain is the identity on average. Losses, initializations and steps are scaled by it, so that the same numbers work
+for Gaussian rows, Fourier masks and sampled entries.
 
 For a matrix given by its factors, `mv_product` measures L Rᵀ, and `backproject` gives products with E = A* v. Operators
 that can do this without a dense matrix override both.

@@ -64,7 +64,7 @@ class Entries(Operator):
 
     **Arguments:** `rows`, `columns` — integers of shape (m,), each pair at most once; `matrix` — the shape (n1, n2).
 
-    Products with factors take O(m r) and some 30 bytes an entry beside the data. They are fastest where the
+    Products with factors take O(m r) and some 30 bytes an entry in addition to the data. They are fastest where the
     entries are sorted by rows. Made of indices that are traced, an operator has no plan of its sums, and is slower.
 
     **Raises:** `InputError` for indices out of range, duplicates, no entries, or lengths that differ.

@@ -34,7 +34,8 @@ class FromFunctions(Operator):
     back-projections of tomography interpolate and are only nearly adjoints: give them 0.01.
 
     The adjoint is checked at random arrays. It may be off by a constant factor, as inverse Fourier transforms are, and
-    adjoints in ODL's weighted spaces: that is divided out. Functions of NumPy get 64-bit arrays, and must not call JAX.
+    adjoints in ODL's weighted spaces: that is divided out. Functions of NumPy get float64 arrays, and must not call
+    JAX.
 
     **Raises:** `InputError` for a function that fails or returns another shape, and for a wrong adjoint.
     """

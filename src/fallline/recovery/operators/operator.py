@@ -61,7 +61,7 @@ class Operator(eqx.Module):
 
     @property
     def size(self) -> int:
-        """Number of coordinates of a signal, n."""
+        """Number of entries of a signal, n."""
         return math.prod(self.shape)
 
     @property

@@ -23,7 +23,7 @@ Here μₜ = min(1 − e^{−t/330}, μ) at t = 1, 2, …; `METHODS` has the ini
 | μ          | `step_size`                                              |
 
 Sources: Y. Chi, Y. M. Lu and Y. Chen, *Nonconvex Optimization Meets Low-Rank Matrix Factorization: An Overview*, IEEE
-Transactions on Signal Processing 67 (2019); the papers of the losses and starts are named in `losses.py` and
+Transactions on Signal Processing 67 (2019); the papers of the losses and initializations are named in `losses.py` and
 `starts.py`; for `alternating`: P. Netrapalli, P. Jain and S. Sanghavi, *Phase Retrieval using Alternating Minimization*
 (2013).
 
@@ -32,10 +32,10 @@ methods where m ≳ n, in O(log 1/ε) steps. The constants are not known; the ta
 run with fewer measurements warns.
 
 Departures: each method can use the initial point of another one; `optimal` (Mondelli and Montanari 2018) needs the
-fewest measurements. If Wirtinger flow diverges, it runs again with μ = 0.1 and a warning (not inside `jit`). Starts use
-Lanczos' method instead of power iteration, and are normalized for masks of unequal size. For complex signals
-`reweighted-amplitude` has the step size 4: the paper's, 6 as recalled, succeeds less often (at n = 128, m = 4n in six
-of eight trials instead of all).
+fewest measurements. If Wirtinger flow diverges, it runs again with μ = 0.1 and a warning (not inside `jit`).
+Initializations use Lanczos' method instead of power iteration, and are normalized for masks of unequal size. For
+complex signals `reweighted-amplitude` has the step size 4: the paper's, 6 as recalled, succeeds less often (at n = 128,
+m = 4n in six of eight trials instead of all).
 
 Use it for Gaussian measurements and for Fourier transforms with masks (`CodedDiffraction`). No method here finds a
 signal from a single Fourier transform without masks, since shifts and reflections have the same magnitudes.

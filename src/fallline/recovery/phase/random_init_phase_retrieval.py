@@ -224,8 +224,10 @@ def random_init_phase_retrieval(step_size: float = 0.1, signal: Any = None) -> R
       figures.
     - `signal`: x*, if it is known: then `signal` (α_t) and `perpendicular` (β_t) can be recorded.
 
+    **Returns:** a solver for `minimize`.
+
     **Raises:** `InputError` for a step size that is not positive, or a signal that is zero or not real. Warns for step
-    sizes of 0.3 or more, and at the start of a run if there are fewer measurements than coordinates.
+    sizes of 0.3 or more, and at the start of a run if there are fewer measurements than variables.
 
     **Example:** Recover a real signal, up to its sign, from a random initial point.
 

@@ -1,4 +1,4 @@
-"""Groups that items can be turned by, and projections onto them, for `projected_power` and `phase_synchronization`.
+"""Groups that act on the items, and projections onto them, for `projected_power` and `phase_synchronization`.
 
 | name            | an item's element                    | nearest element to v                        |
 |-----------------|--------------------------------------|---------------------------------------------|

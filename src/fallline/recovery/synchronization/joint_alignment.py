@@ -1,4 +1,4 @@
-"""Joint alignment: the label of each item, such as its shift or turn, from noisy differences of pairs.
+"""Joint alignment: the label of each item, such as its shift or rotation, from noisy differences of pairs.
 
 Finds labels xᵢ ∈ {0, …, m − 1} from pairs that say yᵢⱼ ≈ xᵢ − xⱼ (mod m), by the projected power method for the
 maximum-likelihood estimate. With zᵢ the unit vector of the label xᵢ it is max zᵀLz, where the m × m blocks
@@ -24,17 +24,17 @@ P projects on the simplex. The answer is the largest entry of each zᵢ, after a
 Source: Y. Chen and E. J. Candès, *The Projected Power Method: An Efficient Algorithm for Joint Alignment from Pairwise
 Differences*, Communications on Pure and Applied Mathematics 71 (2018), Algorithm 1.
 
-Guarantee: if each difference is right with probability π₀ and else uniform, all labels are found in O(log n) steps for
-π₀ > 2 √(1.01 log n / (mnp)), where a fraction p of the pairs is known; below nearly this limit no method can. The
+Guarantee: if each difference is correct with probability π₀ and else uniform, all labels are found in O(log n) steps
+for π₀ > 2 √(1.01 log n / (mnp)), where a fraction p of the pairs is known; below nearly this limit no method can. The
 theorem is for large n. Measured, 200 items need 1.5 times the limit.
 
 Departures: the paper takes the best approximation of L of rank m, which has one eigenvector of each frequency where the
 signal stands out. The column is multiplied by n, since otherwise the first points are nearly uniform. The paper has one
-run. With images of digits one in three ended in a lesser maximum, so that here the likeliest answer of four counts.
+run. With images of digits one in three ended in a local maximum, so that here the likeliest answer of four counts.
 Where pairs link only near items, whole stretches end up shifted; so groups of items are shifted last (`group_shifts`).
 
-Use it for shifts of signals and images, turns by a multiple of 360°/m, or a place on a grid. The scores may come from
-any distribution of errors, or from the data, such as a cross-correlation. For angles without a grid, use
+Use it for shifts of signals and images, rotations by a multiple of 360°/m, or a place on a grid. The scores may come
+from any distribution of errors, or from the data, such as a cross-correlation. For angles without a grid, use
 `phase_synchronization`.
 """
 
@@ -78,7 +78,7 @@ class Aligned(Result):
     - `x`: the labels, integers of shape (n,), relative to the first item, whose label is 0.
     - `agreement`: the fraction of the pairs whose most likely difference is that of x.
     - `doubts`: for each item the probability that its label is another one, alone or with a group of items that is
-      shifted as a whole, if those of the others are right. It follows from the distribution of errors, which is
+      shifted as a whole, if those of the others are correct. It follows from the distribution of errors, which is
       estimated from the answer if it is not given.
     - `status`: how the run ended. "converged" only if fewer than half a label is expected to be wrong, and random pairs
       would hardly ever fit as well: two or three items have too few pairs for that.
@@ -94,7 +94,7 @@ class Aligned(Result):
 
     @property
     def success(self) -> bool:
-        """Whether the labels are beyond doubt, which is tested at the step limit too."""
+        """Whether the labels are almost certainly correct, which is tested at the step limit too."""
         return self.status.ending in (Ending.CONVERGED, Ending.STEP_LIMIT)
 
     @property

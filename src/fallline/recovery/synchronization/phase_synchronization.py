@@ -28,7 +28,7 @@ Low-Rank Matrix Factorization: An Overview* (2019).
 
 Guarantee: for C = zzᴴ + σW with standard normal noise and σ ≲ √(n / log n), the method converges linearly from the
 spectral initialization to the global maximum, and the largest error of a phase is of order σ √(log n / n). The
-constants are not known; measured, the maximum is proved up to σ ≈ 0.4 √n.
+constants are not known; measured, the maximum is certified up to σ ≈ 0.4 √n.
 
 Departures: λ_min(S) is bounded by Lanczos' method on the complement of x, with a failure probability of 1e-6. The
 diagonal of C, which changes nothing, is set to 0. Where half of the steps with α = 0 do not settle, which
@@ -79,11 +79,12 @@ class Synchronized(Result):
       the first item, whose element is 1.
     - `agreement`: how well the pairs agree with x, weighted by their size: 1 if all do exactly, near 0 if none does.
     - `noise`: σ/√n as estimated from it, with the average number of partners for n: 0 for exact pairs. The maximum can
-      be proved up to about 0.4; random pairs give more than 0.5. NaN if no pair checks another. The error of a
+      be certified up to about 0.4; random pairs give more than 0.5. NaN if no pair checks another. The error of a
       phase is about `noise` / √2 radians.
-    - `value`: xᴴCx; `gap`: another answer can have a value higher by at most this part; 0 if x is proved to be best.
+    - `value`: xᴴCx; `gap`: another answer can have a value higher by at most this fraction; 0 if x is certified
+      optimal.
     - `dual`: a lower bound of λ_min(S).
-    - `status`: how the run ended. "converged" only if the maximum is proved and the pairs are no random ones.
+    - `status`: how the run ended. "converged" only if the maximum is certified and the pairs are not random.
     """
 
     x: Inexact[np.ndarray, "n ..."]
