@@ -10,6 +10,7 @@ from __future__ import annotations
 import ctypes
 import gc
 import re
+import sys
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -18,7 +19,6 @@ from typing import Any
 import jax
 import numpy as np
 
-import fallline as fl
 from benchmarks.timing import report
 
 __all__ = ["Error", "Run", "grow"]
@@ -53,12 +53,12 @@ def slope(sizes: list[int], values: list[float]) -> float:
 
 
 def grow(families: Mapping[str, tuple[Callable[[int], tuple[Run, Error | None]], list[int]]]) -> None:
-    """Print the figures of each family: a function from a size to a run with its error, if it has one, and the sizes.
+    """Report a row for each family: a function from a size to a run with its error, if it has one, and the sizes.
 
-    A run whose error is not below 1e-6 stops the benchmark.
+    The function's docstring describes the problem. A run whose error is not below 1e-6 stops the benchmark.
     """
+    rows: dict[str, Any] = {}
     for name, (make, sizes) in families.items():
-        figures: dict[str, Any] = {}
         seconds, memory = [], []
         for n in sizes:
             run, error = make(n)
@@ -70,8 +70,13 @@ def grow(families: Mapping[str, tuple[Callable[[int], tuple[Run, Error | None]],
             seconds.append(min(spent for _, spent, _ in runs))
             memory.append(max(1.0, *(taken for *_, taken in runs)))
             assert error is None or error(answer) < 1e-6, f"{name}, {n}: {answer}, error {error(answer):.1e}"
-            figures |= {f"n = {n}, ms": 1e3 * seconds[-1], f"n = {n}, MB": memory[-1] / 1e6}
-            if isinstance(answer, fl.Solution) and error is not None:
-                figures[f"n = {n}, iterations"] = int(answer.steps)
-        figures |= {"exponent of the time": slope(sizes, seconds), "exponent of the memory": slope(sizes, memory)}
-        report(f"growth: {name}", figures, "reported")
+        rows[name] = {
+            "problem": getattr(make, "func", make).__doc__,
+            "sizes n": ", ".join(map(str, sizes)),
+            "ms": ", ".join(f"{1e3 * spent:.0f}" for spent in seconds),
+            "time exponent": round(slope(sizes, seconds), 1),
+            "MB": ", ".join(f"{taken / 1e6:.1f}" for taken in memory),
+            "memory exponent": round(slope(sizes, memory), 1),
+        }
+        print(name, file=sys.stderr, flush=True)
+    report("method", rows)

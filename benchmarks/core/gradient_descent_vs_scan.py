@@ -51,7 +51,7 @@ def main() -> None:
     times = interleaved(runs, rounds=25, pick=min, clock=time.process_time)
     rows = {f"{name}, ms": 1e3 * seconds for name, seconds in times.items()}
     rows["ratio"] = times["minimize"] / times["lax.scan"]
-    rows["without what a call of one step takes"] = (times["minimize"] - times["one step"]) / times["lax.scan"]
+    rows["ratio without the fixed cost of a call"] = (times["minimize"] - times["one step"]) / times["lax.scan"]
     report("gradient descent, phase retrieval 2000 x 200, 1000 steps", rows, "ratio at most 1.05")
     profile("minimize", ours)
 
@@ -63,7 +63,7 @@ def last_finite_point() -> None:
     def run(solver: fl.Solver, keeps: bool) -> None:
         setup = prepare(lambda x: jnp.sum((x * x - 1) ** 2), x0, solver, (), False, 40, None, None, None, None)
         setup = dataclasses.replace(setup, plan=dataclasses.replace(setup.plan, keep_last_finite=keeps))
-        Run(setup).hosted(time.perf_counter(), None, None, False)
+        Run(setup, setup.problem.value).hosted(time.perf_counter(), None, None, False)
 
     for factory in (optax.sgd, optax.adam):
         solver = fl.optimizer(factory, learning_rate=1e-3)

@@ -20,14 +20,18 @@ from fallline.problems.digits import digits
 least = partial(interleaved, rounds=3, warm=1, pick=min, clock=time.process_time)
 
 
-def growth(title: str, runs: dict) -> None:
-    """Print the seconds of the run for each size, and their exponent."""
-    seconds = least(runs)
-    rows = {f"{size}, s": spent for size, spent in seconds.items()}
-    report(f"growth: {title}", {**rows, "exponent": exponent(list(seconds), list(seconds.values()))})
+def scaling(sizes: list[int], seconds: list[float]) -> dict:
+    """A row of a table: sizes, their times, and the exponent."""
+    times = ", ".join(f"{spent:.2g}" for spent in seconds)
+    return {"sizes": ", ".join(map(str, sizes)), "seconds": times, "exponent": round(exponent(sizes, seconds), 1)}
 
 
-def beside_peers(known: int, generated: np.ndarray, real: np.ndarray) -> None:
+def growth(runs: dict) -> dict:
+    """Time the run of each size."""
+    return scaling(list(runs), list(least(runs).values()))
+
+
+def with_peers(generated: np.ndarray, real: np.ndarray) -> dict:
     from prdc import compute_prdc
     from vendi_score import vendi
 
@@ -37,8 +41,7 @@ def beside_peers(known: int, generated: np.ndarray, real: np.ndarray) -> None:
         "prdc, coverage": lambda: float(compute_prdc(real, generated, 5)["coverage"]),
     }
     with contextlib.redirect_stdout(io.StringIO()):
-        rows = {name: run() for name, run in runs.items()} | {f"{name}, s": s for name, s in least(runs).items()}
-    report(f"a generator that knows {known} digits", rows, "counted within 20%")
+        return {name: run() for name, run in runs.items()} | {f"{name}, ms": 1e3 * s for name, s in least(runs).items()}
 
 
 if __name__ == "__main__":
@@ -49,9 +52,11 @@ if __name__ == "__main__":
     def samples(n: int, known: int = 800) -> np.ndarray:
         return rng.normal(pixels[rng.integers(known, size=n)], 0.02).astype(np.float32)
 
-    for known in (50, 200, 800):
-        beside_peers(known, samples(1000, known), real)
+    rows = {str(known): with_peers(samples(1000, known), real) for known in (50, 200, 800)}
+    report("memorized digits", rows, "counted within 20%")
+    rows = {}
     for function in (inference.diversity, inference.critic_distance):
-        growth(function.__name__, {n: partial(function, samples(n), real) for n in (4000, 16_000, 64_000)})
+        rows[function.__name__] = growth({n: partial(function, samples(n), real) for n in (4000, 16_000, 64_000)})
     pairs = {n: rng.normal(size=(2, n, 50)).astype(np.float32) for n in (500, 1000, 2000)}
-    growth("empirical_wasserstein", {n: partial(inference.empirical_wasserstein, *pair) for n, pair in pairs.items()})
+    runs = {n: partial(inference.empirical_wasserstein, *pair) for n, pair in pairs.items()}
+    report("time by the number of samples", rows | {"empirical_wasserstein": growth(runs)})

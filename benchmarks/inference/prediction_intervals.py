@@ -1,4 +1,4 @@
-"""Intervals of 90% from short records: on the diabetes data beside MAPIE, and on the Nile beside statsmodels."""
+"""Intervals of 90% from little data, compared with MAPIE on the diabetes data and with statsmodels on the Nile."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from sklearn.datasets import load_diabetes
 from sklearn.linear_model import LinearRegression
 from statsmodels.tsa.ar_model import AutoReg
 
+from benchmarks.inference.gan_generalization import scaling
 from benchmarks.timing import interleaved, report
-from fallline.claims.statistics import exponent
 from fallline.data.packaged import nile
 from fallline.inference import ConfidenceRegressor, backtest, forecast
 
@@ -36,32 +36,31 @@ def diabetes() -> None:
         for fit, rows in found.items():
             began, (low, high) = time.process_time(), fit(X[seen], y[seen]).predict_interval(X[new])[1][..., 0].T
             rows.append([time.process_time() - began, np.mean((low <= y[new]) & (y[new] <= high)), np.mean(high - low)])
+    table = {}
     for fit, rows in found.items():
-        seconds, held, widths = np.transpose(rows)
-        figures = {"held": held.mean(), "width": widths.mean(), "ms": 1e3 * np.median(seconds)}
-        report(f"diabetes, 20 rows, {fit.__name__}", figures, "90 ± 1%, narrower than MAPIE, 50 times faster")
+        seconds, covered, widths = np.transpose(rows)
+        table[fit.__name__] = {"coverage": covered.mean(), "width": widths.mean(), "ms": 1e3 * np.median(seconds)}
+    report("90% intervals from 20 rows", table, "90 ± 1%, narrower than MAPIE, 50 times faster")
 
 
-def river(window: int) -> None:
+def river(window: int) -> dict[str, float]:
     y = nile()
     fits = (AutoReg(y[t - window : t], 1).fit() for t in range(window, len(y)))
     low, high = np.transpose([fit.get_prediction(window, window).conf_int(alpha=0.1)[0] for fit in fits])
     theirs = np.mean((low <= y[window:]) & (y[window:] <= high))
-    report(f"the Nile from {window} years", {"fallline": backtest(y, window=window).held[0], "statsmodels": theirs})
+    return {"fallline": backtest(y, window=window).held[0], "AutoReg of statsmodels": theirs}
 
 
-def growth(name: str, sizes: list[int]) -> None:
+def growth(name: str, sizes: list[int]) -> dict[str, Any]:
     def run(values: int = 100, **options: Any) -> Any:
         return forecast(np.random.default_rng(0).normal(size=values), **options).interval()
 
     times = interleaved({str(n): partial(run, **{name: n}) for n in sizes}, 3, 1, min, time.process_time)
-    report(f"seconds of a forecast by its {name}", times | {"exponent": exponent(sizes, list(times.values()))})
+    return scaling(sizes, list(times.values()))
 
 
 if __name__ == "__main__":
     diabetes()
-    for years in (15, 20, 30):
-        river(years)
-    growth("steps", [6, 24, 96])
-    growth("draws", [10_000, 40_000, 160_000])
-    growth("values", [100_000, 400_000, 1_600_000])
+    report("coverage of next year's 90% interval", {f"from {years} years": river(years) for years in (15, 20, 30)})
+    sizes = {"steps": [6, 24, 96], "draws": [10_000, 40_000, 160_000], "values": [25_000, 100_000, 400_000]}
+    report("time of a forecast by its", {name: growth(name, some) for name, some in sizes.items()})

@@ -6,7 +6,8 @@ What is measured, `growth.py` says. Names of methods may be given as arguments.
 from __future__ import annotations
 
 import sys
-from functools import partial
+from collections.abc import Callable
+from functools import partial, wraps
 
 import equinox as eqx
 import jax
@@ -91,7 +92,7 @@ def patterns(n: int) -> Run:
 
 
 def convex(rows: int, count: int) -> Run:
-    """100 steps for so many rows of 30 columns, and so many patterns."""
+    """100 steps on 30 features: n rows and 50 patterns, or 400 rows and n patterns."""
     return partial(networks.convex_relu, normal(rows, 30), normal(rows), patterns=count, steps=100)
 
 
@@ -100,7 +101,7 @@ def kinked_loss(x: jax.Array, normals: jax.Array, center: jax.Array) -> jax.Arra
 
 
 def certified(parameters: int, kinks: int) -> Run:
-    """The verdict at a minimum that lies on so many kinks."""
+    """A minimum on kinks: n parameters and 25 kinks, or 800 parameters and n kinks."""
     center, normals = normal(parameters), normal(kinks, parameters)
 
     def run() -> None:
@@ -110,10 +111,10 @@ def certified(parameters: int, kinks: int) -> Run:
 
 
 FAMILIES = {
-    "certify_parameters": (partial(certified, kinks=25), [100, 400, 1600]),
-    "certify_kinks": (partial(certified, 800), [25, 100, 400]),
-    "convex_relu_rows": (partial(convex, count=50), [100, 400, 1600]),
-    "convex_relu_patterns": (partial(convex, 400), [25, 100, 400]),
+    "certify, parameters": (partial(certified, kinks=25), [100, 400, 1600]),
+    "certify, kinks": (partial(certified, 800), [25, 100, 400]),
+    "convex_relu, rows": (partial(convex, count=50), [100, 400, 1600]),
+    "convex_relu, patterns": (partial(convex, 400), [25, 100, 400]),
     "match_units": (matched, [5000, 20_000, 80_000]),
     "diversity": (diverse, [100, 400, 1600]),
     "attention_margin": (selected, [25, 100, 400]),
@@ -126,9 +127,12 @@ FAMILIES = {
 }
 
 
+def without_error(make: Callable[[int], Run]) -> Callable[[int], tuple[Run, None]]:
+    return wraps(getattr(make, "func", make))(lambda n: (make(n), None))
+
+
 def main() -> None:
-    chosen = sys.argv[1:] or FAMILIES
-    grow({name: ((lambda n, make=FAMILIES[name][0]: (make(n), None)), FAMILIES[name][1]) for name in chosen})
+    grow({name: (without_error(FAMILIES[name][0]), FAMILIES[name][1]) for name in sys.argv[1:] or FAMILIES})
 
 
 if __name__ == "__main__":

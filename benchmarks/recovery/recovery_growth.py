@@ -38,7 +38,7 @@ def gaussian(n: int) -> tuple[Run, Error]:
 
 
 def diffraction(side: int) -> tuple[Run, Error]:
-    """Images of side × side pixels behind 12 masks."""
+    """Images of n × n pixels behind 12 masks."""
     op = fr.coded_diffraction(jax.random.key(1), (side, side))
     image = jax.random.uniform(jax.random.key(2), (side, side))
     y = jnp.abs(op.mv(image)) ** 2
@@ -80,7 +80,7 @@ def _factor_error(truth: fr.Factors) -> Error:
 
 
 def blurred(side: int) -> tuple[Run, Error]:
-    """Images of side × side pixels behind 12 masks of random signs, all with one unknown blur of 7 × 7."""
+    """Images of n × n pixels behind 12 masks of random signs, all with one unknown blur of 7 × 7."""
     draw = np.random.default_rng(0)
     masks, image, blur = draw.choice([-1.0, 1.0], (12, side, side)), draw.random((side, side)), draw.random((7, 7))
     data = np.fft.ifft2(np.fft.fft2(masks * image) * np.fft.fft2(blur, (side, side))).real
@@ -115,7 +115,7 @@ def labels(n: int) -> tuple[Run, Error]:
 
 
 def interpolation(d: int) -> tuple[Run, Error]:
-    """Linear models of d coefficients for d/4 examples."""
+    """Linear models of n coefficients for n/4 examples."""
     draw = np.random.default_rng(0)
     rows = draw.standard_normal((d // 4, d))
     return partial(implicit_bias, rows, rows @ draw.standard_normal(d)), lambda found: found.misfit
@@ -136,7 +136,7 @@ def prior(n: int) -> tuple[Run, None]:
 
 
 def patches(d: int) -> tuple[Run, None]:
-    """200 steps towards a filter of length 10 from 400 inputs of d numbers, cut at a stride of 5."""
+    """200 steps for a filter of length 10 from 400 inputs of n numbers, cut at a stride of 5."""
     draw = np.random.default_rng(0)
     inputs, w = draw.standard_normal((200, d)), draw.standard_normal(10)
     inputs = np.concatenate([inputs, -inputs])
@@ -150,7 +150,7 @@ def laplacian(x: jax.Array) -> jax.Array:
 
 
 def directions(side: int) -> tuple[Run, None]:
-    """20 steps on Poisson's equation, on a grid of side × side."""
+    """20 steps on Poisson's equation, on a grid of n × n."""
     b, network = np.random.default_rng(0).standard_normal((side, side)), UNet(jax.random.key(0))
     return partial(deep_conjugate_direction, laplacian, b, network, steps=20, tolerance=1e-12), None
 

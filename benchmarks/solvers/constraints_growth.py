@@ -60,7 +60,7 @@ def _on_circles(found: fl.Solution) -> float:
 
 
 def augmented(n: int) -> Made:
-    """n coordinates, n/4 equations."""
+    """n variables, n/4 equality constraints, to convergence."""
     problem = constrained.Constrained(_hills, _circles)
     solver = constrained.exact_augmented_lagrangian()
     return partial(fl.minimize, problem, np.linspace(0.5, 1, n), solver, progress=False), _on_circles
@@ -73,7 +73,7 @@ def default(n: int) -> Made:
 
 
 def on_a_grid(side: int) -> Made:
-    """A path of 2 · side places on a grid of side × side, from 10 · side measurements."""
+    """A path of 2n nodes on a grid of n × n, from 10n measurements."""
     draw, places = np.random.default_rng(0), np.arange(side * side).reshape(side, side)
     edges = np.concatenate(
         [np.c_[places[:, :-1].ravel(), places[:, 1:].ravel()], np.c_[places[:-1].ravel(), places[1:].ravel()]]
@@ -103,7 +103,7 @@ def _trained(x, y, data):
 
 
 def penalties(solver, n: int) -> Made:
-    """20 steps towards n penalties of a regression with n coefficients, for 200 + 200 rows."""
+    """20 steps on n penalties of a regression with n coefficients, for 200 + 200 rows."""
     upper, lower = _data(n)
     problem = bilevel.Bilevel(_checked, _trained, upper_data=upper, lower_data=lower)
     return steps(problem, (np.zeros(n), np.zeros(n)), solver, 20), None
@@ -118,7 +118,7 @@ def budget(n: int) -> Made:
 
 
 def blocks(m: int) -> Made:
-    """20 steps for m regressions of 50 coefficients that share their penalties; a step asks 10 of them."""
+    """20 steps for n regressions of 50 coefficients with common penalties; a step samples 10 of them."""
     draw = np.random.default_rng(0)
     rows, b = draw.standard_normal((2, m, 20, 50)) / 7, draw.standard_normal((2, m, 20))
     problem = bilevel.BilevelBlocks(_checked, _trained, upper_data=(rows[0], b[0]), lower_data=(rows[1], b[1]))
@@ -133,7 +133,7 @@ def _bowl(x):
 
 
 def from_values(solver, n: int) -> Made:
-    """20 steps in n coordinates."""
+    """20 steps in n variables."""
     return steps(blackbox.simulator(_bowl, within=constrained.Box(0.0, 1.0)), np.zeros(n), solver, 20), None
 
 

@@ -1,4 +1,4 @@
-"""How time and memory grow with the size: transport, graphs without cycles, labels from few examples or from bits.
+"""How time and memory grow with the size: transport, DAG learning, labels from few examples or from bits.
 
 What is measured, `growth.py` says. Names of families may be given as arguments.
 """
@@ -42,7 +42,7 @@ def mapped(n: int) -> Made:
 
 
 def graph(d: int) -> Made:
-    """d variables with about 2d edges, from 1,000 rows and a random order."""
+    """n variables with about 2n edges, from 1,000 rows and a random order."""
     draw = np.random.default_rng(0)
     weights = np.triu(draw.random((d, d)) < 4 / d, 1) * draw.uniform(0.5, 2, (d, d)) * draw.choice([-1, 1], (d, d))
     return partial(structure.notears_topo, draw.standard_normal((1000, d)) @ np.linalg.inv(np.eye(d) - weights)), None
@@ -60,19 +60,19 @@ def few_labels(n: int) -> Made:
 
 
 def bits(n: int, levels: int = 8) -> Made:
-    """The same points, all with labels, as 200 bits."""
+    """Labeled points as 200 bits: n points and 8 levels, or 500 points and n levels."""
     return partial(clustering.simple_binary_classification, *_classes(n), levels=levels), None
 
 
 FAMILIES: dict[str, tuple[Callable[[int], Made], list[int]]] = {
-    "stored_plan": (entropic, [250, 500, 1000]),
-    "large_plan": (entropic, [2000, 4000, 8000]),
+    "sinkhorn_newton_sparse": (entropic, [250, 500, 1000]),
+    "sinkhorn_newton_sparse, plan not stored": (entropic, [2000, 4000, 8000]),
     "sparsity_constrained_ot": (sparse, [250, 500, 1000]),
     "monge_gap": (mapped, [128, 256, 512]),
     "notears_topo": (graph, [50, 100, 200]),
     "transductive_few_shot": (few_labels, [2048, 4096, 8192]),
     "simple_binary_classification": (bits, [500, 2000, 8000]),
-    "levels": (partial(bits, 500), [8, 16, 32]),
+    "simple_binary_classification, levels": (partial(bits, 500), [8, 16, 32]),
 }
 
 if __name__ == "__main__":
