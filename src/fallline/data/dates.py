@@ -120,7 +120,7 @@ def _words(day: str) -> str:
     if found := re.fullmatch(r"(\d{4})[- ]?q([1-4])|q([1-4])[- /]?(\d{4})", day):
         return f"{found[1] or found[4]} {3 * int(found[2] or found[3]) - 2}"
     if found := re.fullmatch(r"(\d{4})[- ]?w(\d\d?)", day):
-        monday = np.busday_offset(f"{found[1]}-01-04", 0, "backward", "Mon") + 7 * (int(found[2]) - 1)
+        monday = np.busday_offset(f"{found[1]}-01-04", int(found[2]) - 1, "backward", "Mon")
         return str(monday).replace("-", " ")
     day = re.sub(r"^(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*|(?<=\d)(?:st|nd|rd|th|m(?=\d)|[年月日])", " ", day)
     parts = re.findall(r"\d+|[^\W\d]+", day)
@@ -139,7 +139,7 @@ def months_of(dates: np.ndarray) -> np.ndarray | None:
     """The months since 1970, if the dates are whole months apart: all on one day of the month, or at its end."""
     months, days = dates.astype("datetime64[M]"), dates.astype("datetime64[D]")
     day = (days - months).astype(int)
-    before_end = ((months + 1).astype("datetime64[D]") - days).astype(int)
+    before_end = ((months + np.timedelta64(1, "M")).astype("datetime64[D]") - days).astype(int)
     regular = np.all((day == day.max()) | (before_end == 1)) or np.all(day < 4) or np.all(before_end <= 4)
     return months.astype(np.int64) if regular and len(np.unique(months)) == len(dates) else None
 

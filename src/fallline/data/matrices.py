@@ -127,7 +127,7 @@ def _market(path: Path) -> Observed:
         *_, entries, _, _, symmetry = scipy.io.mminfo(path)
         if entries > path.stat().st_size * (1 if symmetry == "general" else 2):
             raise InputError(_ARGUMENT, f"{path}, a damaged file: it is too short for {entries} entries", "a whole one")
-        found: Any = scipy.io.mmread(path)
+        found: Any = scipy.io.mmread(path, spmatrix=False)
     except InputError:
         raise
     except (OSError, ValueError, TypeError, OverflowError) as error:

@@ -182,7 +182,8 @@ def _ticks(times: np.ndarray) -> tuple[np.ndarray, str, Callable[[Any], np.ndarr
 
         def in_month(ticks: Any) -> np.ndarray:
             first, following = ((ticks + n).astype("datetime64[M]").astype("datetime64[D]") for n in (0, 1))
-            return np.minimum(first + usual, following - 1).astype("datetime64[us]")
+            one_day = np.timedelta64(1, "D")
+            return np.minimum(first + usual * one_day, following - one_day).astype("datetime64[us]")
 
         return months, "month", in_month
     daily = len(times) > 7 and np.all(days == times) and np.median(np.diff(days).astype(int)) == 1
