@@ -23,7 +23,7 @@ from ..core.progress import Bar, check_progress, interruptible
 from .curvature import LAYER_STEPS
 from .examination import Examination
 from .result import Diagnosis, LayerReport, Trial
-from .rules import findings
+from .rules import findings, suspicions
 from .training import Stopped, Training
 
 __all__ = ["Diagnosis", "LayerReport", "Trial", "diagnose", "examine"]
@@ -52,7 +52,8 @@ def diagnose(
     - `batches`: a loader or a sequence of batches, with the batch size of the training. The loss gets them as they are.
       20 are enough. Up to 64 are read, or up to 512 small ones; for a model above 200,000 parameters, up to 32.
     - `optimizer`, `optimizer_state`: a `torch.optim.Optimizer`, Flax NNX's `Optimizer`, or an Optax transformation and
-      its present state. Without a state it begins anew. Without an optimizer there are no trials, and no all-clear.
+      its present state. Without a state it begins anew. Without an optimizer there are no trials, and so neither
+      confirmed causes nor an all-clear.
     - `steps`: the length of each trial; 0 for none. By default 50, and 25 above 200,000 parameters.
     - `eigenvalues`: how many of the Hessian's largest ones to compute.
     - `layer_curvature`: also find the largest and smallest curvature of each layer, by 30 Hessian products a layer.
@@ -90,7 +91,7 @@ def diagnose(
         return seconds is not None and time.perf_counter() - clock > seconds
 
     given = loss, model, batches, optimizer, optimizer_state, key
-    training = Training(*given, max_grad_norm=max_grad_norm, is_late=is_late)
+    training = Training(*given, max_grad_norm=max_grad_norm, is_late=is_late, restarts=True)
     return examine(training, steps, eigenvalues, seconds, progress, layer_curvature=layer_curvature, clock=clock)
 
 
@@ -134,5 +135,7 @@ def examine(
         with contextlib.suppress(Stopped):
             examination.run(int(eigenvalues), layer_curvature)
     found = examination.found
-    named = tuple(findings(found, training)) if found.layers else ()
-    return dataclasses.replace(found, findings=named, seconds=time.perf_counter() - began)
+    if found.layers:
+        found = dataclasses.replace(found, findings=tuple(findings(found, training)))
+        found = dataclasses.replace(found, suspicions=tuple(suspicions(found, training)))
+    return dataclasses.replace(found, seconds=time.perf_counter() - began)

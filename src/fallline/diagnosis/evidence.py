@@ -10,7 +10,7 @@ from .result import Diagnosis, LayerReport, Trial
 
 AS_IT_IS, SLOWER, FASTER, LARGER = "as it is", "a tenth of the rate", "ten times the rate", "eight times the batch"
 NO_DECAY, UPDATED, RESCALED = "without weight decay", "with all weights updated", "with rescaled weights"
-FASTEST = "a hundred times the rate"
+FASTEST, SLOWEST, PERTURBED = "a hundred times the rate", "a far smaller rate", "with noise on the weights"
 STANDARDIZED, ONE_BATCH = "with standardized inputs, from new weights", "on one batch alone"
 
 # "measured": on planted faults, by the benchmarks `planted_faults` and `planted_faults_torch`.
@@ -33,7 +33,6 @@ SMALL, LARGE = 0.02, 4.0  # sizes of weights beyond which rescaling is tried (me
 DRIFT = 0.15  # of its size: an array that moves further within a trial owes its size to the steps (measured)
 
 MEASURED = "measured on planted faults"
-UNTRIED = "; no trial has confirmed this, since none was made"
 
 
 def scale_of(found: Diagnosis) -> float:

@@ -17,13 +17,14 @@ from .batches import UNEVEN, standardized, unevenness
 from .evidence import AS_IT_IS, FASTER, LARGER, MATTERS, SLOWER
 from .measurements import Estimate
 from .result import Diagnosis, Trial
-from .rules import causes
-from .step_rules import blocking_layer, heavy_decay
+from .rules import causes, saddle_signs
+from .step_rules import blocking_layer, heavy_decay, unstable_sign
 from .training import Run, Training
 
 __all__ = ["Examination"]
 
 _STILL = 3e-3  # Adam's rate in place of one that is 0, relative to the size of the weights
+_FAR_SMALLER = 1e-2, 1e-4, 1e-8, 1e-16, 1e-32  # factors of a rate of which a tenth still diverges
 
 
 class Examination:
@@ -55,6 +56,7 @@ class Examination:
             complete=False,
             seconds=0.0,
             frozen=training.model.frozen,
+            restarted=training.is_restarted,
             **unknown,
         )
 
@@ -77,6 +79,8 @@ class Examination:
             if is_linear:
                 self._measure_edge()
         self._measure_curvature(eigenvalues, layer_curvature)
+        if self.found.trials:
+            self._try_after_curvature()
         self._note(complete=True)
 
     def _look_at_layers(self) -> None:
@@ -113,7 +117,7 @@ class Examination:
     def _try(self, name: str, x: PyTree) -> None:
         self._add(name, self._judged(x, self._usual)[0])
 
-    def _try_rates(self, begin: Run, field: str) -> np.ndarray:
+    def _try_rates(self, begin: Run, field: str, groups: bool = True) -> np.ndarray:
         """Unchanged, with smaller steps and, where those help, with a larger batch. Returns the unchanged losses."""
         trial, usual = self._judged(x := self._after(begin), None)
         if field == "trials":
@@ -121,7 +125,11 @@ class Examination:
         del x
         self._note(**{field: {"now": self._judged(begin.x, usual, 0)[0], AS_IT_IS: trial}})
         self._add(SLOWER, slower := self._judged(self._after(begin, scale=0.1), usual)[0], field)
-        if named.exceeds(self.found, slower.gain, MATTERS / 2, 1):
+        for scale in () if np.isfinite(slower.loss.value) else _FAR_SMALLER:
+            self._add(named.SLOWEST, slowest := self._judged(self._after(begin, scale=scale), usual)[0], field)
+            if np.isfinite(slowest.loss.value):
+                break
+        if groups and named.exceeds(self.found, slower.gain, MATTERS / 2, 1):
             self._add(LARGER, self._judged(self._after(begin, group=8), usual)[0], field)
         return usual
 
@@ -154,6 +162,17 @@ class Examination:
             x = trials.follow(training, training.run, self.steps, [0])
             before = measuring.losses(training, training.x, [0])
             self._add(named.ONE_BATCH, trials.judged(training, x, self.steps, [0], before, True)[0])
+
+    def _try_after_curvature(self) -> None:
+        """Before the all-clear: the remedies for a saddle, and for steps that have done lasting damage."""
+        training, found = self.training, self.found
+        if causes(found, training):
+            return
+        if saddle_signs(found, training):
+            self._try(named.PERTURBED, self._after(training.run._replace(x=layers.perturbed(training))))
+        has_grown = any((layer.size or 0) > named.LARGE for layer in found.layers)
+        if not found.revived and (has_grown or named.helps(found, SLOWER) or unstable_sign(found)):
+            self._try_rates(training.begun(layers.renewed(training)), "revived", groups=False)
 
     def _try_updating(self) -> None:
         """Train what the optimizer leaves idle: about as fast as the rest, or else ten times more slowly."""

@@ -13,7 +13,17 @@ from .measurements import Gradients, losses, reacting
 from .result import LayerReport
 from .training import Training
 
-__all__ = ["able", "layer_reports", "renewed", "rescaled", "seen", "size_of", "with_blocked", "with_movement"]
+__all__ = [
+    "able",
+    "layer_reports",
+    "perturbed",
+    "renewed",
+    "rescaled",
+    "seen",
+    "size_of",
+    "with_blocked",
+    "with_movement",
+]
 
 _SOME = range(3)  # the batches on which other weights are tried
 _CLOSE = 1e-3  # relative to the size of the weights
@@ -22,6 +32,7 @@ _SCALES = ("weight", "scale", "gamma")  # names of the factors of a normalizatio
 _USUAL = 0.05, 2.0  # sizes that are not rescaled
 _EMBEDDING = 0.02, 0.5  # root mean squares of an embedding that count as the size 1
 _FELT = 1e-5  # the relative change of the loss that shows that it depends on an array
+_NOISE = 0.2  # relative to the size of the weights: what separates copies within a trial
 _UPDATED = 0.1  # the share of an array's entries with a gradient that must change
 
 
@@ -82,6 +93,15 @@ def _rescaled(training: Training) -> np.ndarray:
 def rescaled(training: Training) -> PyTree:
     """The parameters, where arrays of an unusual size are scaled to the usual one, or made anew if that cannot help."""
     return training.model.point(_rescaled(training))
+
+
+def perturbed(training: Training) -> PyTree:
+    """The parameters with noise on the weights, of a fifth of their size or of the usual one."""
+    flat, random = training.model.flat(training.x).copy(), np.random.default_rng(0)
+    for layer in filter(_is_matrix, training.layers):
+        part = flat[layer.place]
+        part += _NOISE * (_rms(part) or layer.fan_in**-0.5) * random.standard_normal(part.size, np.float32)
+    return training.model.point(flat)
 
 
 # ---- which coordinates learn -------------------------------------------------------------------------

@@ -77,8 +77,9 @@ class LayerReport:
 
 @dataclasses.dataclass(frozen=True)
 class Diagnosis:
-    """What `diagnose` found. `verdict` is the name of the first of `findings`. Without findings it is "nothing wrong"
-    if the trials were made, "inconclusive" if there were none or the optimizer stood still, or "interrupted".
+    """What `diagnose` found. `verdict` is the name of the first of `findings`. `suspicions` are signs of a
+    cause that no trial has confirmed. Without findings the verdict is "nothing wrong" if the trials were made and left
+    no suspicion, "interrupted" after a time limit or Ctrl-C, and otherwise "inconclusive".
 
     An `Estimate` has a `value` and its standard `error`. Curvatures are eigenvalues of the Hessian of the loss.
     - `loss`; `uninformed`: that of a network whose weights are all 0, a scale for gains.
@@ -100,6 +101,7 @@ class Diagnosis:
     - `trials`: a `Trial` for each change of the training; the one named "now" made no step.
     - `revived`: the same trials from new weights: in place of dead units, or of all where nothing is learned.
     - `layers`: a `LayerReport` for each array of parameters; `frozen`: the names of those that require no gradient.
+    - `restarted`: a PyTorch schedule had the rate at 0, so that trials and `edge` use half of its peak rate.
     - `complete`: False after a time limit or Ctrl-C; then some numbers are None.
     """
 
@@ -126,6 +128,8 @@ class Diagnosis:
     seconds: float
     dependence: Estimate | None = None
     frozen: tuple[str, ...] = ()
+    suspicions: tuple[Finding, ...] = ()
+    restarted: bool = False
 
     @property
     def verdict(self) -> str:
@@ -133,7 +137,7 @@ class Diagnosis:
             return self.findings[0].name
         if not self.complete:
             return "interrupted"
-        return "nothing wrong" if self.trials and not self.stands_still else "inconclusive"
+        return "nothing wrong" if self.trials and not self.stands_still and not self.suspicions else "inconclusive"
 
     @property
     def stands_still(self) -> bool:
@@ -152,6 +156,7 @@ class Diagnosis:
     def __str__(self) -> str:
         lines = [self.verdict]
         lines += [line for finding in self.findings for line in (f"  {finding.sentence}", f"  → {finding.advice}")]
+        lines += [f"  unconfirmed, {sign.name}: {sign.sentence}" for sign in self.suspicions]
         table = self.table()
         width = max(len(name) for name, _ in table) + 3
         return "\n".join([*lines, "", *(f"{name:{width}}{words}" for name, words in table)])
@@ -169,6 +174,8 @@ class Diagnosis:
             ("without an update", [layer.name for layer in self.layers if layer.idle]),
         ):
             rows += [(label, listed(names))] if names else []
+        if self.restarted:
+            rows.append(("schedule", "its rate is 0 now: half of its peak rate is used below"))
         if self.edge is not None:
             rows.append(("learning rate", f"{self.edge} of the largest stable one"))
             rows.append(("curvature for the optimizer", f"{self.preconditioned}, with its rate for each weight"))
@@ -176,6 +183,8 @@ class Diagnosis:
             rows.append(("weight decay", f"a penalty of {self.penalty:.2g}"))
         if self.largest is not None and self.smallest is not None:
             rows.append(("curvature", f"from {self.smallest} to {self.largest}"))
+            if self.descent is not None:  # then that was measured on other batches, where it can be far lower
+                rows.append(("largest eigenvalue", f"{self.eigenvalues[0]:.3g}, on the first batches"))
         if self.trace is not None:
             rows.append(("trace of the Hessian", str(self.trace)))
         if self.descent is not None:

@@ -1,11 +1,13 @@
 """The verdict of `diagnose`: rules that turn its numbers into what is wrong, and what to try next.
 
-A cause is named where a trial of its remedy helps. Dead layers, copied units and missing gradients are seen directly.
-A model that does not learn, and that no remedy helps, is called just that.
+A cause is named where a trial of its remedy helps; other signs are suspicions. No trial can repair the user's labels or
+a cut in the user's graph, so these two rest on control experiments. A model that does not learn, and that no remedy
+helps, is called just that.
 """
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Sequence
 
 import numpy as np
@@ -20,12 +22,12 @@ from .evidence import (
     MATTERS,
     MEASURED,
     ONE_BATCH,
+    PERTURBED,
     REGAINED,
     RESCALED,
     SLOWER,
     STANDARDIZED,
     TRACE,
-    UNTRIED,
     UPDATED,
     exceeds,
     helps,
@@ -36,32 +38,41 @@ from .evidence import (
     scale_of,
 )
 from .result import Diagnosis, Finding, listed
-from .step_rules import blocking_layer, dead, decay, noise, slow
+from .step_rules import blocking_layer, dead, dead_sign, decay, ended, noise, slow, unstable_sign
 from .training import Training
 
-__all__ = ["Finding", "blocking_layer", "causes", "findings"]
+__all__ = ["Finding", "blocking_layer", "causes", "findings", "saddle_signs", "suspicions"]
 
 
 def findings(found: Diagnosis, training: Training) -> list[Finding]:
     """What is wrong, causes before their effects."""
-    if (named := causes(found, training)) or AS_IT_IS not in found.trials or is_learning(found):
+    if (named := causes(found, training)) or AS_IT_IS not in found.trials:
         return named
+    if is_learning(found):
+        return ended(found) if found.restarted and training.has_ended else []
     return _poor_start(found) or _unrelated_labels(found) or [_not_learning(found)]
+
+
+def suspicions(found: Diagnosis, training: Training) -> list[Finding]:
+    """Signs of causes that were not tried; and dead or copied units, also where their remedy did not help."""
+    signs = [*_copies(found, training), *([] if (layer := blocking_layer(found)) is None else [dead_sign(layer)])]
+    if not found.trials:
+        signs += [*_uneven(training), *unstable_sign(found), *_curvature(found)]
+    return [sign for sign in signs if sign.name not in {finding.name for finding in found.findings}]
 
 
 def causes(found: Diagnosis, training: Training) -> list[Finding]:
     """The findings that do not rest on ruling others out."""
     first = [*_no_gradient(found, training), *_inputs(found, training)]
     decayed, start = decay(found), _initialization(found, training)
-    if (blocking := blocking_layer(found)) is not None:  # then the rest says nothing
-        return [*first, *start, *dead(found, blocking)]
+    if (blocking := blocking_layer(found)) is not None and (revived := dead(found, blocking)):
+        return [*first, *start, *revived]  # the rest says nothing
     # Decay makes weights small, and so steps large beside them. Steps that do damage make weights and penalty large.
     layer, large = most_dead(found.layers), noise(found)
     is_damaged = layer.dead >= KILLED / 2 * layer.units or found.loss.value >= found.uninformed
     harm = large + decayed if is_damaged else decayed + large
     small = [] if large else slow(found)  # what large steps have damaged, larger ones may move faster: no advice
-    copies = [] if decayed else _copies(found, training)  # decay makes units alike
-    return [*first, *_no_update(found, training), *copies, *start, *harm, *small, *_curvature(found)]
+    return [*first, *_no_update(found, training), *start, *harm, *small, *_saddle(found, training)]
 
 
 def _no_gradient(found: Diagnosis, training: Training) -> list[Finding]:
@@ -84,17 +95,18 @@ def _no_update(found: Diagnosis, training: Training) -> list[Finding]:
     return [Finding("no update", said, advice, gain.value, MATTERS * scale_of(found), MEASURED)]
 
 
-def _inputs(found: Diagnosis, training: Training) -> list[Finding]:
-    if not helps(found, STANDARDIZED) and (found.trials or not found.complete):
-        return []
+def _uneven(training: Training) -> list[Finding]:
     ratio, said = unevenness(training.batches)
-    if ratio < UNEVEN:
-        return []
-    gain = found.trials and found.trials[STANDARDIZED].gain
-    said += f"; from new weights, standardized inputs lower the loss by {gain}" if gain else UNTRIED
     advice = "subtract the mean of each input and divide it by its standard deviation"
     source = "Y. LeCun et al., Efficient BackProp, 1998, section 4.3"
-    return [Finding("badly scaled inputs", said, advice, ratio, UNEVEN, source)]
+    return [Finding("badly scaled inputs", said, advice, ratio, UNEVEN, source)] if ratio >= UNEVEN else []
+
+
+def _inputs(found: Diagnosis, training: Training) -> list[Finding]:
+    if not helps(found, STANDARDIZED):
+        return []
+    said = f"; from new weights, standardized inputs lower the loss by {found.trials[STANDARDIZED].gain}"
+    return [dataclasses.replace(sign, sentence=sign.sentence + said) for sign in _uneven(training)]
 
 
 def _initialization(found: Diagnosis, training: Training) -> list[Finding]:
@@ -164,6 +176,18 @@ def _not_learning(found: Diagnosis) -> Finding:
     return Finding("not learning", said, advice, value, MATTERS * scale_of(found), MEASURED)
 
 
+def saddle_signs(found: Diagnosis, training: Training) -> list[Finding]:
+    """Units that are copies, or else negative curvature along which the loss falls."""
+    return _copies(found, training) or _curvature(found)
+
+
+def _saddle(found: Diagnosis, training: Training) -> list[Finding]:
+    if not helps(found, PERTURBED):
+        return []
+    said = f"; {PERTURBED} the loss is {found.trials[PERTURBED].gain} lower after {found.steps} steps"
+    return [dataclasses.replace(sign, sentence=sign.sentence + said) for sign in saddle_signs(found, training)]
+
+
 def _copies(found: Diagnosis, training: Training) -> list[Finding]:
     both = zip(found.layers, training.layers, strict=True)
     copied = [layer for layer, place in both if layer.copies and _is_read(place, training.layers)]
@@ -171,7 +195,7 @@ def _copies(found: Diagnosis, training: Training) -> list[Finding]:
         return []
     layer = copied[0]
     said = f"{layer.copies} of {layer.units} units of {layer.name} are copies of others, and learn the same"
-    advice = "add a little noise to the weights: copies never separate by themselves"
+    advice = "add noise of a fifth of their size to the weights: copies never separate by themselves"
     return [Finding("saddle", said, advice, layer.copies, 1, "equal units have equal gradients")]
 
 
@@ -187,5 +211,5 @@ def _curvature(found: Diagnosis) -> list[Finding]:
     if fall is None or fall.value - 2 * fall.error < least or found.noise_ratio < np.inf:
         return []  # where a slope is left, the way on is downhill
     said = f"along one direction of negative curvature the loss falls by {fall}, both ways"
-    advice = "add a little noise to the weights"
+    advice = "add noise of a fifth of their size to the weights"
     return [Finding("saddle", said, advice, fall.value, least, MEASURED)]

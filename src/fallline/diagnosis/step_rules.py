@@ -25,13 +25,14 @@ from .evidence import (
     NOISY,
     REGAINED,
     SLOWER,
+    SLOWEST,
     TRACE,
     UNSTABLE,
-    UNTRIED,
     UPDATED,
     USUAL_BATCH,
     exceeds,
     helps,
+    is_learning,
     is_stuck,
     learns,
     most_dead,
@@ -40,7 +41,7 @@ from .evidence import (
 )
 from .result import Diagnosis, Finding, LayerReport, Trial
 
-__all__ = ["blocking_layer", "dead", "decay", "heavy_decay", "noise", "slow"]
+__all__ = ["blocking_layer", "dead", "dead_sign", "decay", "ended", "heavy_decay", "noise", "slow", "unstable_sign"]
 
 
 def blocking_layer(found: Diagnosis) -> LayerReport | None:
@@ -60,44 +61,54 @@ def blocking_layer(found: Diagnosis) -> LayerReport | None:
     return layer if is_dead and (found.noise_ratio == np.inf or not learns or is_blind) else None
 
 
-def dead(found: Diagnosis, layer: LayerReport) -> list[Finding]:
-    """A layer that blocks the training, after the steps that killed it if trials show them."""
-    said = f"{layer.dead} of {layer.units} units of {layer.name} do not react to the data, and nothing is left to learn"
+def dead_sign(layer: LayerReport) -> Finding:
+    """What is seen of a layer that blocks the training."""
+    said = f"{layer.dead} of {layer.units} units of {layer.name} do not react to the data"
+    if (layer.size or 0) >= GROWN:
+        said += f", and its weights are {layer.size:.3g} times as large as new ones, as after too large steps"
     advice = "initialize this layer again, and see how its units came to this: biases, inputs, a learning rate too high"
-    is_killed = (
-        SLOWER in found.revived and found.revived[SLOWER].gain.value >= 0
-    )  # a larger batch speeds up a sound start too
-    causes = too_large(found, found.revived, "from new weights, ") if is_killed else []
-    grown = layer.size or 0.0
-    if not causes and grown >= GROWN and any(_gains(found, found.revived).values()):
-        large = f"the weights of {layer.name} are {grown:.3g} times as large as new ones, as after too large steps"
-        causes = [_cause(found, large, found.batch_size < USUAL_BATCH, grown, GROWN)]
-    if causes:
-        advice = "initialize this layer again, after the change above"
-    elif SLOWER in found.revived:
-        said += f"; from new weights the loss is {found.revived[AS_IT_IS].loss} after {found.steps} steps"
+    return Finding("dead layer", said, advice, layer.dead / layer.units, DEAD, MEASURED)
+
+
+def dead(found: Diagnosis, layer: LayerReport) -> list[Finding]:
+    """A layer that blocks the training, if new units do better; after the steps that killed it, if trials show them."""
+    if SLOWER not in found.revived:
+        return []
+    best = min(trial.loss for trial in found.revived.values() if trial.steps)
+    if found.trials[AS_IT_IS].loss.value - best.value < MATTERS * scale_of(found):
+        return []
+    is_killed = found.revived[SLOWER].gain.value >= 0  # a larger batch speeds up a sound start too
+    causes, sign = too_large(found, found.revived, "from new weights, ") if is_killed else [], dead_sign(layer)
+    advice = "initialize this layer again, after the change above" if causes else sign.advice
+    if not causes and (layer.size or 0) < GROWN:
         advice = "initialize this layer again: neither rate nor batch kills it, so see its first weights and its inputs"
-    return [*causes, Finding("dead layer", said, advice, layer.dead / layer.units, DEAD, MEASURED)]
+    said = f"{sign.sentence}; with new ones the loss is {best} after {found.steps} steps"
+    return [*causes, dataclasses.replace(sign, sentence=said, advice=advice)]
+
+
+def unstable_sign(found: Diagnosis) -> list[Finding]:
+    """A learning rate far beyond the edge of stability."""
+    if found.edge is None or found.edge.value < UNSTABLE:
+        return []
+    said = f"the learning rate is {found.edge} times the largest stable one"
+    source = "twice the edge at which trainings hover: J. Cohen et al., arXiv 2103.00065"
+    return [dataclasses.replace(_cause(found, said, False, found.edge.value, UNSTABLE), source=source)]
 
 
 def noise(found: Diagnosis) -> list[Finding]:
     """Steps that are too large, because of the rate or of the batch."""
-    if found.complete and not found.trials and found.edge is not None and found.edge.value >= UNSTABLE:
-        said = f"the learning rate is {found.edge} times the largest stable one{UNTRIED}"
-        source = "twice the edge at which trainings hover: J. Cohen et al., arXiv 2103.00065"
-        return [dataclasses.replace(_cause(found, said, False, found.edge.value, UNSTABLE), source=source)]
     if causes := too_large(found, found.trials):
         return causes
     # Dead units and what smaller steps gain are signs of the same, and add up.
     layer, gains = most_dead(found.layers), _gains(found, found.trials)
     gain = max(gains.values())
     least = KILLED * (1 - gain / (REGAINED * scale_of(found))) if gain else KILLED
-    if not gain or not layer.dead or layer.dead < least * layer.units:
+    shown = LARGER if _is_noisy(found) and gains[LARGER] else SLOWER
+    if not gains[shown] or not layer.dead or layer.dead < least * layer.units:
         return _from_new_weights(found)
     said = f"{layer.dead} of {layer.units} units of {layer.name} are dead, as steps that are too large leave them"
-    best = max(gains, key=gains.__getitem__)
-    said += f"; with {best} the loss is {found.trials[best].gain} lower"
-    return [_cause(found, said, _is_noisy(found), layer.dead / layer.units, least)]
+    said += f"; with {shown} the loss is {found.trials[shown].gain} lower"
+    return [_cause(found, said, shown == LARGER, layer.dead / layer.units, least)]
 
 
 def _from_new_weights(found: Diagnosis) -> list[Finding]:
@@ -131,7 +142,8 @@ def _gains(found: Diagnosis, trials: Mapping[str, Trial]) -> dict[str, float]:
         rise = trials[AS_IT_IS].loss.value - trials["now"].loss.value
         value, error = trials[name].gain
         matters = value - 2 * error > 0 and value >= MATTERS * scale_of(found)
-        gains[name] = max(value / 2, value - max(rise, 0) / 2) if matters else 0.0
+        rise = max(rise, 0) if np.isfinite(rise) else 0.0
+        gains[name] = max(value / 2, value - rise / 2) if matters else 0.0
     return gains
 
 
@@ -139,19 +151,23 @@ def too_large(found: Diagnosis, trials: Mapping[str, Trial], prefix: str = "") -
     """Whether smaller steps, or steps with less noise, lead clearly further down."""
     if SLOWER not in trials:
         return []
+    if SLOWEST in trials and np.isfinite(trials[SLOWEST].loss.value) and not np.isfinite(trials[AS_IT_IS].loss.value):
+        said = f"{prefix}the loss diverges, also with {SLOWER}; with {SLOWEST} it is {trials[SLOWEST].loss}"
+        cause = _cause(found, said, False, np.inf, REGAINED * scale_of(found))
+        return [dataclasses.replace(cause, advice="lower the learning rate, a hundred times or more")]
     gains = _gains(found, trials)
     best, end = max(gains, key=gains.__getitem__), trials[AS_IT_IS].loss
     least = REGAINED * scale_of(found)
     if found.loss.value > MATTERS * scale_of(found):  # a loss that is next to 0 doubles by chance
         least = min(least, HALVED * abs(end.value))
-    if np.isfinite(end.value) and gains[best] <= least:
+    if gains[best] <= least:
         return []
     is_calmed = gains[LARGER] > 0 and trials[LARGER].loss.value <= max(found.uninformed, trials["now"].loss.value)
     is_noise = is_calmed and (not gains[SLOWER] or (_is_noisy(found) and (not prefix or best == LARGER)))
     said, shown = f"{prefix}after {found.steps} steps the loss is {end}", LARGER if is_noise else SLOWER
-    if gains[shown]:
-        said += f", and with {shown} it is {trials[shown].loss}"
-    return [_cause(found, said, is_noise, gains[best] if np.isfinite(end.value) else np.inf, least)]
+    if not gains[shown]:
+        return []
+    return [_cause(found, f"{said}, and with {shown} it is {trials[shown].loss}", is_noise, gains[best], least)]
 
 
 def _cause(found: Diagnosis, said: str, is_noise: bool, value: float, threshold: float) -> Finding:
@@ -182,7 +198,10 @@ def decay(found: Diagnosis) -> list[Finding]:
     """Weight decay, if the training does better without it."""
     if not helps(found, NO_DECAY, MATTERS / 2):
         return []
-    gain = found.trials[NO_DECAY].gain
+    gain, least = found.trials[NO_DECAY].gain, MATTERS * scale_of(found)
+    # Where the steps are too large, any change of them moves the loss by chance.
+    if (found.penalty or 0) < least and gain.value < max(least, *_gains(found, found.trials).values()):
+        return []
     said = f"weight decay acts like a penalty of {found.penalty:.2g}, against a loss of {found.loss}"
     said += f"; without it the loss is {gain} lower after {found.steps} steps"
     advice = "lower the weight decay, ten times"
@@ -207,7 +226,22 @@ def slow(found: Diagnosis) -> list[Finding]:
         return [Finding("learning rate too low", said, advice, trial.gain.value, least, MEASURED)]
     if gain.value <= (2 if has_slope else 3) * gain.error or times < LINEAR or start - fast <= gain.error:
         return []
+    # Any model falls faster to the loss of guessing with a larger rate. That is a cause only if it goes on falling.
+    is_far = FASTEST in found.trials and start - found.trials[FASTEST].loss.value >= LINEAR * (start - fast)
+    if not (is_learning(found) or learns(found, found.trials[FASTER]) or is_far):
+        return []
     said = f"with ten times the rate the loss falls {times:.2g} times as far in {found.steps} steps"
     if times == np.inf:
         said = f"within {found.steps} steps the loss falls only with ten times the rate"
     return [Finding("learning rate too low", said, advice, times, LINEAR, "10 where the loss is linear in the step")]
+
+
+def ended(found: Diagnosis) -> list[Finding]:
+    """A schedule that has reached 0 while the loss still falls."""
+    rise, least = found.trials["now"].gain, REGAINED * scale_of(found)
+    if not exceeds(found, fall := rise._replace(value=-rise.value), REGAINED):
+        return []
+    said = f"the schedule has reached 0, but at half of its peak rate the loss falls by {fall} in {found.steps} steps"
+    return [
+        Finding("learning rate too low", said, "train for longer, with a longer schedule", fall.value, least, MEASURED)
+    ]

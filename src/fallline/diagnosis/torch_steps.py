@@ -19,6 +19,8 @@ from .steps import Run
 
 __all__ = ["TorchSteps"]
 
+_ENDED = 1e-3  # of its peak: a schedule with a smaller rate has ended, or has not begun
+
 
 class _State(NamedTuple):
     """An optimizer and its parameters, which hold the point `x`; None for the user's own. A copy may `forget`."""
@@ -30,9 +32,12 @@ class _State(NamedTuple):
 
 
 class TorchSteps:
-    """The optimizer of a module, with its groups and its present learning rates."""
+    """The optimizer of a module, with its groups and its present learning rates.
 
-    def __init__(self, optimizer: Any, state: Any, model: TorchModel):
+    With `restarts`, a schedule that is at 0, as after the `Trainer`, goes on at half of its peak: its usual mean.
+    """
+
+    def __init__(self, optimizer: Any, state: Any, model: TorchModel, restarts: bool = False):
         torch = self._torch = pytorch()
         if not isinstance(optimizer, torch.optim.Optimizer):
             raise InputError("optimizer", type(optimizer).__name__, "a torch.optim.Optimizer, or None")
@@ -49,6 +54,8 @@ class TorchSteps:
             expected = "the optimizer of this module's parameters: make it after copying or reloading the module"
             raise InputError("optimizer", "one of other parameters", expected)
         self._model = model
+        peaks = [(group, peak) for group in optimizer.param_groups if (peak := _peak(group))]
+        self.is_restarted = restarts and bool(peaks) and all(group["lr"] <= _ENDED * peak for group, peak in peaks)
         self.start = Run(model.x, _State(optimizer, list(model.parameters.values())))
 
     def begun(self, x: np.ndarray) -> Run:
@@ -83,9 +90,12 @@ class TorchSteps:
             flat.copy_(as_tensor(before).lerp_(flat, scale))
         return Run(own.x, own)
 
+    def _present(self, group: Any) -> Any:
+        return _peak(group) / 2 if self.is_restarted else group["lr"]
+
     def _step(self, optimizer: Any, scale: float, decays: bool) -> None:
         changes = [
-            ({"lr": group["lr"] * scale} if scale != 1 else {})
+            ({"lr": self._present(group) * scale} if scale != 1 or self.is_restarted else {})
             | ({"weight_decay": 0.0} if not decays and "weight_decay" in group else {})
             for group in optimizer.param_groups
         ]
@@ -142,7 +152,7 @@ class TorchSteps:
 
     def _rate(self, optimizer: Any, group: Any, state: Any) -> tuple[Any, float] | None:
         """R for each entry of a parameter, and the memory of its momentum."""
-        optim = self._torch.optim
+        optim, lr = self._torch.optim, float(self._present(group) or 0)
 
         def divided(rate: float, squares: Any, correction: float = 1.0) -> np.ndarray:
             roots = np.sqrt(as_array(squares).ravel() / correction)
@@ -151,13 +161,18 @@ class TorchSteps:
         if isinstance(optimizer, optim.SGD):
             memory = float(group["momentum"])
             factor = 1 + memory if group["nesterov"] else 1 - group["dampening"] * bool(memory)
-            return float(group["lr"]) * factor, memory
+            return lr * factor, memory
         if isinstance(optimizer, optim.Adam | optim.AdamW) and "exp_avg_sq" in state:
             (b1, b2), step = map(float, group["betas"]), float(state["step"])
             squares = state.get("max_exp_avg_sq", state["exp_avg_sq"])
-            return divided(float(group["lr"]) * (1 - b1) / (1 - b1**step), squares, 1 - b2**step), b1
+            return divided(lr * (1 - b1) / (1 - b1**step), squares, 1 - b2**step), b1
         if isinstance(optimizer, optim.RMSprop) and "square_avg" in state and not group["centered"]:
-            return divided(float(group["lr"]), state["square_avg"]), float(group["momentum"])
+            return divided(lr, state["square_avg"]), float(group["momentum"])
         if isinstance(optimizer, optim.Adagrad) and "sum" in state:
-            return divided(float(group["lr"]) / (1 + float(state["step"]) * group["lr_decay"]), state["sum"]), 0.0
+            return divided(lr / (1 + float(state["step"]) * group["lr_decay"]), state["sum"]), 0.0
         return None
+
+
+def _peak(group: Any) -> float:
+    """The largest rate of a group's schedule, as PyTorch's schedulers note it; 0 without one."""
+    return float(group.get("max_lr", group.get("initial_lr")) or 0)

@@ -47,7 +47,8 @@ class Training:
 
     `x` is the present point. `loss(x, i)`, `gradient(x, i)` and `product(x, v, i)` are of batch `i`. `run` is the state
     of the training now, and `follow` makes one step from it. Each of these first calls `tick`, which may raise
-    `Stopped`. Gradients are clipped to `max_grad_norm` before a step.
+    `Stopped`. Gradients are clipped to `max_grad_norm` before a step. With `restarts`, a PyTorch schedule whose rate
+    is 0 goes on at half of its peak rate.
     """
 
     def __init__(
@@ -61,12 +62,15 @@ class Training:
         *,
         max_grad_norm: float | None = None,
         is_late: Callable[[], bool] = lambda: False,
+        restarts: bool = False,
     ):
         own = self.model = adapt(model, loss, key)
         self.x, self.layers, self.size, self.dtype = own.x, own.layers, own.size, own.dtype
         self.effort = Effort(50, 512, 4, 8, True) if own.size <= _LARGE else Effort(25, 32, 1, 4, False)
         self.batches = read_batches(batches, own, self.effort.batches, is_late)
-        self.optimizer = _steps(own, optimizer, optimizer_state)
+        self.optimizer = _steps(own, optimizer, optimizer_state, restarts)
+        self.is_restarted = isinstance(self.optimizer, TorchSteps) and self.optimizer.is_restarted
+        self.has_ended = self.is_restarted and not self.is_fresh
         self.tick: Callable[[], None] = lambda: None
         self._max_grad_norm = max_grad_norm
 
@@ -160,10 +164,10 @@ def mean_of(vectors: Generator[Vector]) -> Vector:
     return total
 
 
-def _steps(model: Any, optimizer: Any, state: Any) -> Steps | None:
+def _steps(model: Any, optimizer: Any, state: Any, restarts: bool) -> Steps | None:
     if isinstance(model, TorchModel):
         given = state if optimizer is None else optimizer  # in a loop it is natural to pass it as the state
-        return None if given is None else TorchSteps(given, state, model)
+        return None if given is None else TorchSteps(given, state, model, restarts)
     if optimizer is None and state is not None:
         raise InputError("optimizer", None, "the optimizer of the state: a state alone lacks the learning rate")
     return None if optimizer is None else OptaxSteps(optimizer, state, model.x)

@@ -22,7 +22,6 @@ def _known() -> list[tuple[Callable[[np.ndarray], np.ndarray], float]]:
         (lambda z: z * (1 + np.tanh(np.sqrt(2 / np.pi) * (z + 0.044715 * z**3))) / 2, 1.129),  # its approximation
         (lambda z: z * expit(z), 1.09984),  # SiLU
         (lambda z: np.logaddexp(z, 0), 1.0),  # softplus
-        (lambda z: np.where(z > 0, z, np.expm1(np.minimum(z, 0))), 1.0),  # ELU
     ]
 
 
@@ -34,4 +33,7 @@ def steepest_slope(values: np.ndarray) -> float | None:
         return None
     if np.allclose(found, z * np.where(z > 0, right, left), rtol=1e-5, atol=0):  # leaky ReLU, with any slopes
         return max(abs(left), abs(right))
+    floor = found[np.argmin(z)]
+    if np.allclose(found, np.where(z > 0, right * z, -floor * np.expm1(np.minimum(z, 0))), 1e-5, 2e-6):
+        return max(abs(floor), abs(right))  # ELU with any α, and SELU
     return next((slope for function, slope in _known() if np.allclose(found, function(z), 1e-5, 2e-6)), None)

@@ -32,6 +32,8 @@ def write_diagnosis(folder: str | Path, found: Diagnosis) -> None:
         )
         for finding in found.findings
     ]
+    if found.suspicions:
+        sections.append(Section("Unconfirmed", table=[(sign.name, sign.sentence) for sign in found.suspicions]))
     if found.trials:
         caption = (
             f"The loss after {found.steps} more steps, on batches that these steps did not see; bars: standard errors. "

@@ -217,6 +217,12 @@ def _divided(shape: Shape, a: Any, b: Any, rounding_mode: str | None = None) -> 
     return jnp.divide(a, b)
 
 
+def _power(shape: Shape, x: Array, exponent: Any) -> Array:
+    if not isinstance(exponent, int | float) or exponent != int(exponent):
+        raise NotImplementedError("a power that is no whole number")
+    return jax.lax.integer_pow(x, int(exponent))
+
+
 def _product(a: Any, b: Any) -> Array:
     return jnp.matmul(a, b, precision="highest")
 
@@ -246,6 +252,7 @@ _RULES: dict[str, Callable[..., Array]] = {
     "sub": lambda shape, a, b, alpha=1: jnp.subtract(a, _scaled(b, alpha)),
     "mul": _of(jnp.multiply),
     "div": _divided,
+    "pow": _power,
     "neg": _of(jnp.negative),
     "abs": _of(jnp.abs),
     "mean": _reduced(jnp.mean),

@@ -48,6 +48,8 @@ def follow(network: Callable[[Array], Array], x: Array, mark: Any, rule: Rule) -
     try:
         closed = jax.make_jaxpr(lambda x: network(x))(x)  # JAX would reuse the program of a model that has changed
     except Exception as error:
+        if isinstance(error, InputError):  # a PyTorch module has named its layer
+            raise
         got = f"{type(network).__name__}, which fails for {trees.describe(x)} with {in_one_line(error)}"
         raise InputError("model", got, "a network that takes one such input") from error
     if len(closed.out_avals) != 1:
