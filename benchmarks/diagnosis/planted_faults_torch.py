@@ -1,7 +1,7 @@
 """`diagnose` on small Hugging Face transformers and ResNets with a planted fault, and without one.
 
     python -m benchmarks.diagnosis.planted_faults_torch          models that had no part in the rules
-    python -m benchmarks.diagnosis.planted_faults_torch rules    the two on which the rules were set
+    python -m benchmarks.diagnosis.planted_faults_torch rules    the six on which the rules were set
 
 Each model trains for 150 steps on new batches; `diagnose` then gets 20 more. A fault counts only if it did harm: if the
 run lost a tenth of what the sound run with its seed gained. A cause is wrong if the verdict names another fault.
@@ -118,12 +118,66 @@ def vit():
 RULES = [
     Task("GPT-2", gpt2, chain(1), "transformer", adamw, 1e-2, 0.5, 3.0),
     Task("ResNet, basic blocks, SGD", lambda: resnet("basic", [16]), digits, "resnet", sgd, 0.05, 3.0, 0.1),
-]
-OTHERS = [
     Task("Llama", llama, chain(5), "model", adamw, 1e-2, 0.5, 3.0),
     Task("BERT", bert, topics, "bert", adamw, 3e-3, 0.15, 20.0),
     Task("ViT", vit, digits, "vit", adamw, 5e-3, 0.15, 10.0),
     Task("ResNet, bottlenecks, AdamW", lambda: resnet("bottleneck", [32]), digits, "resnet", adamw, 1e-2, 1.0, 10.0),
+]
+
+
+def walks():
+    """Random walks with steps of 2 or 7 on a circle of 24 tokens."""
+    tokens = (torch.randint(0, 24, (ROWS, 1)) + (2 + 5 * torch.randint(0, 2, (ROWS, 6))).cumsum(1)) % 24
+    return {"input_ids": tokens, "labels": tokens}
+
+
+def keywords():
+    """One of five keywords stands somewhere among other words."""
+    words, keyword = torch.randint(5, 24, (ROWS, 7)), torch.randint(0, 5, (ROWS,))
+    words[torch.arange(ROWS), torch.randint(0, 7, (ROWS,))] = keyword
+    return {"input_ids": words, "labels": noisy(keyword, 5)}
+
+
+def extremes():
+    """The answer is the least and the largest token of the question."""
+    tokens = torch.randint(1, 13, (ROWS, 4))
+    return {"input_ids": tokens, "labels": torch.stack([tokens.amin(1), tokens.amax(1)], 1)}
+
+
+def stripes():
+    """Noisy waves in one of six directions."""
+    direction, line = torch.randint(0, 6, (ROWS,)), torch.arange(12.0)
+    angle = (direction * torch.pi / 6).view(-1, 1, 1, 1)
+    waves = torch.sin(angle.cos() * line + angle.sin() * line[:, None] + 6.3 * torch.rand(ROWS, 1, 1, 1))
+    return {"pixel_values": waves + torch.randn_like(waves), "labels": noisy(direction, 6)}
+
+
+def neox():
+    return transformers.GPTNeoXForCausalLM(transformers.GPTNeoXConfig(vocab_size=24, use_cache=False, **SIZES))
+
+
+def distilbert():
+    sizes = {"vocab_size": 24, "max_position_embeddings": 8, "dim": 24, "hidden_dim": 32, "n_layers": 1, "n_heads": 3}
+    return transformers.DistilBertForSequenceClassification(transformers.DistilBertConfig(num_labels=5, **sizes))
+
+
+def t5():
+    sizes = {"vocab_size": 13, "d_model": 16, "d_kv": 8, "d_ff": 32, "num_layers": 1, "num_heads": 2}
+    config = transformers.T5Config(decoder_start_token_id=0, use_cache=False, dropout_rate=0.0, **sizes)
+    return transformers.T5ForConditionalGeneration(config)
+
+
+def two_stages():
+    sizes = {"num_channels": 1, "embedding_size": 12, "hidden_sizes": [12, 20], "depths": [1, 1], "num_labels": 6}
+    return transformers.ResNetForImageClassification(transformers.ResNetConfig(layer_type="basic", **sizes))
+
+
+# Whoever changes a rule after seeing a verdict on one of these moves it to `RULES`, and adds a new one.
+FRESH = [
+    Task("GPT-NeoX", neox, walks, "gpt_neox", adamw, 1e-2, 0.5, 5.0),
+    Task("DistilBERT", distilbert, keywords, "distilbert", adamw, 4e-3, 0.2, 12.0),
+    Task("T5", t5, extremes, "encoder", adamw, 1e-2, 0.5, 5.0),
+    Task("ResNet, two stages, SGD", two_stages, stripes, "resnet", sgd, 0.03, 1.5, 0.15),
 ]
 
 
@@ -162,9 +216,9 @@ def diagnosed(task: Task, fault: str, seed: int) -> fl.Diagnosis:
 def main() -> None:
     torch.set_num_threads(1)
     counts, verdicts = collections.Counter[str](), {}
-    for task in RULES if sys.argv[1:] == ["rules"] else OTHERS:
+    for task in RULES if sys.argv[1:] == ["rules"] else FRESH:
         limit = np.inf
-        for fault, seed in [("none", 2), ("none", 1), ("none", 0), *((fault, 0) for fault in FAULTS)]:
+        for fault, seed in [("none", 13), ("none", 12), ("none", 11), *((fault, 11) for fault in FAULTS)]:
             found = diagnosed(task, fault, seed)
             if fault == "none":
                 limit = found.loss.value + HARM * (found.uninformed - found.loss.value)
@@ -172,13 +226,15 @@ def main() -> None:
             elif found.loss.value > limit:
                 is_named = found.verdict == FAULTS[fault]
                 counts.update(["faults", "named" if is_named else "missed" if found.verdict in NO_CAUSE else "wrong"])
+                counts["false all-clears"] += found.verdict == "nothing wrong"
             harmless = " (harmless)" * (fault != "none" and found.loss.value <= limit)
             verdicts[f"{task.name}, {fault}{harmless}, seed {seed}"] = found.verdict
             trials = {name: round(a.loss.value, 2) for name, a in found.trials.items()}
             revived = [round(a.loss.value, 2) for a in found.revived.values()]
             print(task.name, fault + harmless, [a.name for a in found.findings], trials, revived, flush=True)
     report("verdicts", verdicts)
-    report("counts", {name: counts[name] for name in ("faults", "named", "wrong", "missed", "sound", "cleared")})
+    names = "faults", "named", "wrong", "missed", "false all-clears", "sound", "cleared"
+    report("counts", {name: counts[name] for name in names})
 
 
 if __name__ == "__main__":

@@ -2,8 +2,8 @@
 
     python -m benchmarks.diagnosis.pretrained [minilm | resnet | distilgpt2] [PART ...]
 
-The parts are products, certify, diagnose, limit, eigenvalues and diffgrad; by default all. A run replaces the recorded
-tables of its own model and parts only. Times are those of the processor, with PyTorch on one thread. Memory is the peak
+The parts are products, certify, stationary, diagnose, limit, eigenvalues and diffgrad; by default all. A run replaces
+the recorded tables of its own model and parts only. Times are those of the processor, with PyTorch on one thread. Memory is the peak
 resident size above that of the training at rest, in copies of the model, activations included; it needs Linux.
 """
 
@@ -107,6 +107,23 @@ def certify(model, batches, optimizer):
     return {"verdict": str(found.verdict), "seconds": seconds, "extra copies": copies}
 
 
+def stationary(model, batches, optimizer):
+    """`certify` where it needs the Hessian: the loss less its linear part is stationary at the present weights."""
+    model.eval()
+    slopes = native_gradient(model, batches[-1])
+
+    def linear(model):
+        return sum(p.ravel() @ slope.ravel() for p, slope in zip(model.parameters(), slopes, strict=True))
+
+    def tilted(model):
+        return loss(model, batches[-1]) - (linear(model) - here)
+
+    here = linear(model).item()
+    found, seconds, copies = measured(lambda: fl.certify(tilted, model, key=0, max_hvp=24), model)
+    model.train()
+    return {"verdict": str(found.verdict), "products": int(found.calls.hvp), "seconds": seconds, "extra copies": copies}
+
+
 def diagnose(model, batches, optimizer):
     unit = timed({"gradient": lambda: native_gradient(model, batches[0])}, 5)["gradient"]
     found, seconds, copies = measured(lambda: fl.diagnose(loss, model, batches, optimizer), model)
@@ -195,7 +212,7 @@ def main() -> None:
     for title, rows in json.loads(earlier.read_text())["tables"].items() if earlier.exists() else ():
         record(title, rows)
     models = [f for f in (minilm, resnet, distilgpt2) if f.__name__ in sys.argv] or [minilm, resnet, distilgpt2]
-    parts = [products, certify, diagnose, limit, eigenvalues, diffgrad]
+    parts = [products, certify, stationary, diagnose, limit, eigenvalues, diffgrad]
     for make in models:
         torch.manual_seed(0)
         name, model, batches, optimizer = make()

@@ -190,7 +190,10 @@ def test_units_that_are_copies_are_a_saddle():
         ],
     )
     found = fl.diagnose(loss, doubled, batches(), steps=0)
-    assert found.verdict == "saddle" and found.layers[0].copies == 4
+    assert found.verdict == "inconclusive" and found.layers[0].copies == 4 and "unconfirmed, saddle" in str(found)
+    constant = jax.tree.map(lambda a: jnp.full_like(a, 0.05) if eqx.is_array(a) else a, network())
+    model, state = trained(constant, batches(), epochs=3)
+    assert "saddle" in [finding.name for finding in fl.diagnose(loss, model, batches(), ADAM, state).findings]
 
 
 @pytest.mark.slow
@@ -229,7 +232,7 @@ def test_a_layer_without_effect_is_named():
 def test_one_input_in_other_units_is_named():
     data = batches(DIGITS * np.where(np.arange(64) == 20, 1000, 1).astype(np.float32))
     found = fl.diagnose(loss, network(), data, steps=0)
-    assert found.verdict == "badly scaled inputs" and "batch[0][:, 20]" in str(found)
+    assert found.verdict == "inconclusive" and "unconfirmed, badly scaled inputs: batch[0][:, 20]" in str(found)
 
 
 @pytest.mark.slow
@@ -380,4 +383,4 @@ def test_a_dead_layer_is_named_with_layers_behind_it_and_one_huge_weight():
     model = eqx.nn.MLP(64, 10, 16, 3, key=jax.random.key(0))
     model = eqx.tree_at(lambda m: m.layers[1].bias, model, jnp.full(16, -50.0).at[0].set(-1e8))
     model = eqx.tree_at(lambda m: m.layers[3].bias, model, jnp.arange(10) / 10)  # so that a slope is left
-    assert fl.diagnose(loss, model, batches()).verdict == "dead layer"
+    assert [sign.name for sign in fl.diagnose(loss, model, batches()).suspicions] == ["dead layer"]

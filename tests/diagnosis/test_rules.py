@@ -1,5 +1,6 @@
 """The rules of `diagnose`, on numbers that are made by hand."""
 
+import dataclasses
 from types import SimpleNamespace
 
 import numpy as np
@@ -14,14 +15,16 @@ from fallline.diagnosis.evidence import (
     LARGER,
     NO_DECAY,
     ONE_BATCH,
+    PERTURBED,
     RESCALED,
     SLOWER,
+    SLOWEST,
     STANDARDIZED,
     UPDATED,
 )
 from fallline.diagnosis.layers import renewed
 from fallline.diagnosis.measurements import Estimate
-from fallline.diagnosis.rules import findings
+from fallline.diagnosis.rules import findings, suspicions
 from fallline.diagnosis.step_rules import heavy_decay
 
 HIGH, LOW, BATCH = "learning rate too high", "learning rate too low", "batch too small"
@@ -32,6 +35,7 @@ INPUTS = np.random.default_rng(0).normal(size=(8, 3))
 
 # Losses: now, as it is, with a tenth of the rate, eight times the batch, ten times the rate. That of zeros is 1.
 LEVEL, MILD, STUCK = (0.4, 0.4, 0.4, 0.4, 0.9), (0.4, 0.42, 0.36, 0.37, 0.9), (1, 1, 1, 1, 1.1)
+DIVERGING = (0.4, *[np.inf] * 4)
 JUMPY, CREEPING, FRESH = (0.4, 0.4, 0.3, 0.3, 0.9), (0.8, 0.79, 0.8, 0.79, 0.7), (1, 0.5, 0.9, 0.4)
 
 
@@ -87,7 +91,12 @@ CASES = {
     "some noise, usual batch": ({"losses": JUMPY, "noise": 8}, [HIGH]),
     "some noise, small batch": ({"losses": JUMPY, "noise": 8, "batch": 8}, [BATCH]),
     "a rise by chance": ({"losses": (0.4, 0.5, 0.4, 0.4, 0.9)}, []),
-    "all trials diverge": ({"losses": (0.4, *[np.inf] * 4)}, [HIGH]),
+    "all trials diverge": ({"losses": DIVERGING}, []),
+    "all but a far smaller rate diverge": ({"losses": DIVERGING, "remedies": {SLOWEST: 0.4}}, [HIGH]),
+    "dead units, and only the rate helps": ({"losses": (0.4, 0.42, 0.36, 0.42, 0.9), "dead": 2, "noise": 30}, [HIGH]),
+    "light decay, whose removal helps by chance": ({"losses": JUMPY, "remedies": {NO_DECAY: 0.36}}, [HIGH]),
+    "dead, and new units do no better": ({"losses": STUCK, "revived": STUCK, "dead": 10}, [NOTHING]),
+    "only faster to the loss of guessing": ({"losses": (1.01, 1.009, 1.01, 1.009, 1)}, [NOTHING]),
     "a mild gain": ({"losses": MILD}, []),
     "a few dead units": ({"dead": 2}, []),
     "a mild gain and a few dead units": ({"losses": MILD, "dead": 2}, [HIGH]),
@@ -96,10 +105,10 @@ CASES = {
     "born dead, no trials": ({"losses": (), "dead": 5}, []),
     "born dead and slow": ({"losses": CREEPING, "dead": 5}, [LOW]),
     "a larger rate only rises less": ({"losses": (0.4, 0.42, 0.41, 0.42, 0.41)}, []),
-    "unstable, no trials": ({"losses": (), "edge": 14}, [HIGH]),
+    "unstable, no trials": ({"losses": (), "edge": 14}, []),
     "at the edge, no trials": ({"losses": (), "edge": 1.1}, []),
     "dead by its bias": ({"losses": STUCK, "revived": FRESH, "dead": 10}, [DEAD]),
-    "dead with grown weights": ({"losses": STUCK, "revived": FRESH, "dead": 10, "size": 12}, [HIGH, DEAD]),
+    "dead with grown weights": ({"losses": STUCK, "revived": FRESH, "dead": 10, "size": 12}, [DEAD]),
     "killed again": ({"losses": STUCK, "revived": (1, 1, 0.5, 1), "dead": 10}, [HIGH, DEAD]),
     "one unit beats new ones": ({"revived": FRESH, "dead": 9}, []),
     "decay whose removal helps": ({"penalty": 0.06, "remedies": {NO_DECAY: 0.37}}, [DECAY]),
@@ -151,6 +160,24 @@ def test_decay_is_tried_where_it_is_heavy_or_nothing_is_learned(given, is_tried)
 def test_the_all_clear_needs_trials_that_moved():
     verdicts = [diagnosis(**given).verdict for given in ({}, {"losses": ()}, {"moved": 0})]
     assert verdicts == ["nothing wrong", "inconclusive", "inconclusive"]
+
+
+@pytest.mark.parametrize(
+    ("given", "name"),
+    [({"losses": (), "edge": 14}, HIGH), ({"losses": (), "dead": 10}, DEAD), ({"losses": DIVERGING}, "divergence")],
+)
+def test_a_sign_without_a_trial_that_helps_is_a_suspicion_and_no_all_clear(given, name):
+    found = diagnosis(**given)
+    assert not findings(found, training())
+    found = dataclasses.replace(found, suspicions=suspicions(found, training()))
+    assert [sign.name for sign in found.suspicions] == [name] and found.verdict == "inconclusive"
+
+
+@pytest.mark.parametrize(("loss", "expected"), [(0.3, ["saddle"]), (0.4, [])])
+def test_negative_curvature_is_a_saddle_only_if_noise_on_the_weights_helps(loss, expected):
+    found = diagnosis(remedies={PERTURBED: loss})
+    found = dataclasses.replace(found, descent=Estimate(0.2, 0.01), signal=Estimate(0, 1))
+    assert [finding.name for finding in findings(found, training())] == expected and not suspicions(found, training())
 
 
 def test_a_sentence_has_the_gain_that_was_measured_or_what_was_ruled_out():

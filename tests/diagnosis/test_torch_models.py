@@ -141,6 +141,33 @@ def test_certify_does_not_blame_derivatives_for_the_rounding_of_bfloat16():
     assert found.verdict is fl.Verdict.NOT_STATIONARY
 
 
+@pytest.mark.parametrize(
+    ("curvatures", "offset", "verdict"),
+    [
+        ((1.0, 2.0, -0.5), 0.0, fl.Verdict.STRICT_SADDLE),
+        ((1.0, 2.0, 0.5), 0.0, fl.Verdict.SECOND_ORDER_STATIONARY),
+        ((1.0, 2.0, 1e-5), 1.0, fl.Verdict.NOT_STATIONARY),
+    ],
+)
+def test_certify_of_a_large_module_with_a_known_hessian(curvatures, offset, verdict, monkeypatch):
+    """The last point is far along a flat valley, where no step against the gradient gains enough."""
+    monkeypatch.setattr("fallline.certification.module_curvature._LARGE", 2000)
+    model, diagonal = nn.Linear(1000, 3, bias=False).double(), torch.tensor(curvatures).double()[:, None]
+    model.weight.data = offset * torch.tensor([1e-5, 0, 0.1]).double()[:, None].repeat(1, 1000)
+
+    def quartic(model):
+        return 1 + (diagonal * model.weight**2).sum() / 2 + (offset == 0) * (model.weight**2).sum() ** 2
+
+    found = fl.certify(quartic, model, key=0)
+    assert found.verdict is verdict
+    if offset:
+        assert "Newton's step lowers the value by 5.0e-05" in found.reason
+    else:
+        assert found.lower <= min(curvatures) == pytest.approx(found.rayleigh, rel=1e-3)
+    if verdict is fl.Verdict.STRICT_SADDLE:
+        assert quartic(fl.escape(found)).item() == pytest.approx(1 - found.decrease) and found.decrease > 0.01
+
+
 # ---- nothing of the user's changes -------------------------------------------------------------------
 
 
@@ -258,6 +285,21 @@ def test_trials_clip_gradients_as_the_loop_does():
     train(model, batches[:3], optimizer, plain)
     expected = np.mean([plain(model, batch).item() for batch in batches[9:]])
     assert found.trials["as it is"].loss.value == pytest.approx(expected, rel=1e-5)
+
+
+def test_a_schedule_at_zero_is_tried_at_half_of_its_peak():
+    model, batches = perceptron()
+
+    def plain(model, batch):
+        return F.cross_entropy(model(batch[0]), batch[1])
+
+    optimizer = train(model, batches, torch.optim.Adam(model.parameters(), 0.04), plain)
+    optimizer.param_groups[0]["lr"] = 0.02
+    expected = fl.diagnose(plain, model, batches, optimizer, steps=30)
+    optimizer.param_groups[0].update(lr=0.0, initial_lr=0.04)
+    found = fl.diagnose(plain, model, batches, optimizer, steps=30)
+    assert found.restarted and found.trials["as it is"] == expected.trials["as it is"] and found.edge == expected.edge
+    assert found.verdict == "learning rate too low" and optimizer.param_groups[0]["lr"] == 0
 
 
 def test_a_large_model_takes_few_passes():

@@ -96,7 +96,14 @@ def test_the_translation_computes_what_the_module_does():
 
 @pytest.mark.parametrize(
     ("activation", "slope"),
-    [(nn.GELU, 1.1289), (nn.SiLU, 1.0998), (lambda: nn.LeakyReLU(3.0), 3), (lambda: nn.Softplus(4), 1)],
+    [
+        (nn.GELU, 1.1289),
+        (nn.SiLU, 1.0998),
+        (lambda: nn.LeakyReLU(3.0), 3),
+        (lambda: nn.Softplus(4), 1),
+        (lambda: nn.ELU(2.0), 2),
+        (lambda: transformers.activations.NewGELUActivation(), 1.129),
+    ],
 )
 def test_the_lipschitz_bound_is_the_product_of_norms_and_slopes(activation, slope):
     model = perceptron(activation)
@@ -105,7 +112,7 @@ def test_the_lipschitz_bound_is_the_product_of_norms_and_slopes(activation, slop
 
 
 def test_a_layer_without_a_bound_is_named():
-    with pytest.raises(fl.InputError, match=r"the layer 1 \(LayerNorm\)"):
+    with pytest.raises(fl.InputError, match=r"^model: got the layer 1 \(LayerNorm\)"):
         fl.networks.lipschitz_bound(perceptron(lambda: nn.LayerNorm(8)), (4,))
 
     with pytest.raises(fl.InputError, match=r"the layer 1 \(GroupNorm\)"):

@@ -50,6 +50,7 @@ from .bounds import Box, check_inside, flat_bounds
 from .constraint_manifold import Surface
 from .examination import Examination, Finding, Settings, Subject
 from .large_models import first_test, is_large, precision_of, problem_of_module, slope_of, slope_of_module
+from .module_curvature import certify_module, is_large_module
 from .scaling import Rescaled, equilibrate, in_user_units
 from .stages import judge, small_hessian
 
@@ -171,6 +172,12 @@ def certify(
             tolerance = limits.tolerance_in(model.dtype)
             if early := first_test(slope_of_module(problem, point), x, tolerance, seconds, clock):
                 return early
+        if key is not None and is_large_module(problem):
+            return certify_module(problem, point, x, limits, _generator(key), clock)
+        if is_large_module(problem):
+            raise InputError(
+                "key", None, f"a key or a seed: with {model.size} real coordinates Lanczos starts at random"
+            )
     with full_precision(), precision_of(problem):
         prepared = prepare_problem(problem, point, args=args, has_aux=has_aux, constraints=constraints)
         if is_free and is_large(prepared.x) and not isinstance(problem, TorchProblem | Constrained):

@@ -8,6 +8,8 @@ import numpy as np
 
 from ..core.models import Layer
 from ..core.models.model import Vector
+from ..core.models.torch_model import TorchModel
+from ..parts.lanczos_in_place import add_multiple
 from .extreme_eigenvalues import Extremes, extreme_eigenvalues
 from .measurements import Estimate, estimate, losses
 from .training import Training
@@ -32,7 +34,7 @@ def _start(training: Training, batch: int, root: Vector | None) -> Vector:
         start *= np.asarray(root) > 0
     with np.errstate(over="ignore"):
         if 0 < (norm := float(np.linalg.norm(slope))) < np.inf:
-            start += float(np.linalg.norm(start)) / (2 * norm) * slope
+            add_multiple(start, float(np.linalg.norm(start)) / (2 * norm), slope)
     return start
 
 
@@ -64,6 +66,7 @@ def top_of(
             tolerance=tolerance,
             most=most,
             vectors=vectors,
+            in_place=isinstance(training.model, TorchModel),
         )
 
 

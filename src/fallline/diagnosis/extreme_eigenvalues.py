@@ -12,13 +12,14 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float
 
+from ..parts.lanczos_in_place import follow_in_place, start_in_place
 from ..parts.linalg import Lanczos, follow_lanczos, start_lanczos
 
 __all__ = ["Extremes", "extreme_eigenvalues"]
@@ -31,7 +32,7 @@ _WEAK = 0.03  # and later still below this part of its original's
 _BOTH_ENDS = 12  # steps before the smallest eigenvalue is trusted: at first the many zeros of a network pose as it
 _COSTLY = 10**5  # from so many entries on, a product costs far more than a look at the eigenvalues
 _follow = jax.jit(follow_lanczos)
-_follow_in_place = jax.jit(follow_lanczos, donate_argnames="run")
+_follow_donating = jax.jit(follow_lanczos, donate_argnames="run")
 
 
 class Extremes(NamedTuple):
@@ -56,22 +57,26 @@ def extreme_eigenvalues(
     tolerance: float = 0.01,
     most: int = 200,
     vectors: bool = False,
+    in_place: bool = False,
 ) -> Extremes:
     """So many of the `largest` eigenvalues (algebraically), each to `tolerance` times its value, and of the `smallest`,
     to `tolerance` times the one of largest magnitude.
 
     **Arguments:** `product` — v ↦ Hv for one vector of shape `(n,)`, not traced; `start` — any vector that is not 0;
     `most` — the largest number of products; `vectors` — whether to compute the two extreme vectors, which takes as many
-    products again where the basis does not fit into 256 MB.
+    products again where the basis does not fit into 256 MB; `in_place` — whether `start` and the products are NumPy
+    vectors that may be overwritten.
     """
     most, interval = min(most, start.size), 1 if start.size >= _COSTLY else _INTERVAL
     held = vectors and most * start.size * start.dtype.itemsize <= _MOST_BASIS
-    run, basis, again = _begun(start, most), [], start if vectors and not held else None
+    begin: Any = start_in_place if in_place else _begun
+    follow: Any = follow_in_place if in_place else _follow if held else _follow_donating
+    run, basis, again = begin(start, most), [], start if vectors and not held else None
     del start
     while True:
         if held:
             basis.append(run.current)
-        run = (_follow if held else _follow_in_place)(run, product(run.current))
+        run = follow(run, product(run.current))
         steps = int(run.steps)
         ended = steps == most or not bool(run.alive)
         if ended or steps >= (_BOTH_ENDS if smallest else _INTERVAL) and steps % interval == 0:
@@ -83,7 +88,10 @@ def extreme_eigenvalues(
     found = None
     if vectors:
         ends = np.stack([weights[:, -1], weights[:, 0]]).astype(run.current.dtype)
-        combined = _combine(basis, ends) if again is None else _again(product, again, ends)
+        if again is None:
+            combined = ends @ np.stack(basis) if in_place else _combine(basis, ends)
+        else:
+            combined = _again(product, begin(again, ends.shape[1]), follow, ends)
         found = tuple(v / jnp.linalg.norm(v) for v in combined)
     down = slice(None, None, -1)
     return Extremes(values[down][:largest], errors[down][:largest], values[:smallest], errors[:smallest], found, steps)
@@ -128,10 +136,10 @@ def _combine(basis: list[Array], weights: Float[Array, "2 k"]) -> tuple[Array, .
     )
 
 
-def _again(product: Callable[[Array], Array], start: Array, weights: np.ndarray) -> list[Array]:
+def _again(product: Callable[[Array], Array], run: Lanczos, follow: Any, weights: np.ndarray) -> list[Array]:
     """The same combinations, by running the recurrence a second time."""
-    run, sums = _begun(start, weights.shape[1]), [jnp.zeros_like(start)] * 2
+    sums = [jnp.zeros_like(run.current)] * 2
     for column in weights.T:
         sums = [total + w * run.current for total, w in zip(sums, column, strict=True)]
-        run = _follow(run, product(run.current))
+        run = follow(run, product(run.current))
     return sums

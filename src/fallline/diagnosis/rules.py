@@ -58,6 +58,12 @@ def suspicions(found: Diagnosis, training: Training) -> list[Finding]:
     signs = [*_copies(found, training), *([] if (layer := blocking_layer(found)) is None else [dead_sign(layer)])]
     if not found.trials:
         signs += [*_uneven(training), *unstable_sign(found), *_curvature(found)]
+    elif not found.findings and not np.isfinite(found.trials[AS_IT_IS].loss.value):
+        said, advice = (
+            "the unchanged trial ends with a loss that is not finite",
+            "look for logarithms and quotients at 0",
+        )
+        signs.append(Finding("divergence", said, advice, np.inf, np.inf, "no smaller rate kept the loss finite"))
     return [sign for sign in signs if sign.name not in {finding.name for finding in found.findings}]
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import functools
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -105,6 +106,26 @@ class TorchModel(Model):
                 part.copy_(tensor.detach().to_dense())
         return flat.numpy()
 
+    def _pulled(self, outputs: Any, along: Any, retain: bool) -> np.ndarray:
+        """`torch.autograd.grad` for the parameters, as a vector. Each part is freed as soon as it is copied there."""
+        torch, parameters = self._torch, list(self.parameters.values())
+        flat = torch.empty(self.size, dtype=self._dtype, device="cpu")
+
+        def keep(layer: Layer, slope: Any) -> Any:
+            if slope is None:
+                return None
+            flat[layer.place].view(layer.shape).copy_(slope.detach().to_dense())
+            return None if slope.is_sparse else slope.new_zeros(()).expand(layer.shape)
+
+        with contextlib.ExitStack() as hooks:
+            for layer, p in zip(self.layers, parameters, strict=True):
+                hooks.enter_context(p.register_hook(functools.partial(keep, layer)))
+            found = torch.autograd.grad(outputs, parameters, along, retain, allow_unused=True)
+        for layer, slope in zip(self.layers, found, strict=True):
+            if slope is None:
+                flat[layer.place] = 0
+        return flat.numpy()
+
     def pieces(self, vector: Vector) -> list[Any]:
         """A vector as one tensor like each parameter: a view, unless dtype or device differ."""
         flat, both = as_tensor(vector), zip(self.layers, self.parameters.values(), strict=True)
@@ -193,7 +214,7 @@ class TorchModel(Model):
         if not value.requires_grad:
             return np.zeros(self.size, self.dtype)
         if not self._reenters(value):
-            return self.gathered(list(self._torch.autograd.grad(value, parameters, None, retain, allow_unused=True)))
+            return self._pulled(value, None, retain)
         value.backward(retain_graph=retain)
         slopes = [p.grad for p in parameters]
         for p in parameters:
@@ -232,7 +253,7 @@ class TorchModel(Model):
             if not pairs:
                 return np.zeros(self.size, self.dtype)
             outputs, along = zip(*pairs, strict=True)
-            return self.gathered(list(torch.autograd.grad(outputs, parameters, along, retain, allow_unused=True)))
+            return self._pulled(outputs, along, retain)
 
         def product(v: Vector) -> np.ndarray:
             if self.is_exact:

@@ -70,7 +70,9 @@ class TorchProblem(Oracles):
         if not isinstance(x, Mapping) or {name: np.shape(a) for name, a in x.items()} != shapes:
             some = ", ".join(list(shapes)[:3]) + ", …" * (len(shapes) > 3)
             raise InputError("x", type(x).__name__, f"arrays by name, in the shapes of the parameters: {some}")
-        return _flat(self.model, x)
+        own = self.start  # whose arrays are views of one vector already
+        is_own = all(getattr(x[name], "__array_interface__", None) == a.__array_interface__ for name, a in own.items())
+        return self.model.x if is_own else _flat(self.model, x)
 
     def check(self, x: PyTree) -> None:
         """Autograd's derivatives are not compared with differences, which in low precision only show rounding."""
@@ -79,11 +81,16 @@ class TorchProblem(Oracles):
     def errors(self, x: PyTree) -> Errors:
         """Zero, unless products come from differences: then from how far they are from being linear."""
         model, flat = self.model, self.flat(x)
-        u, v = np.random.default_rng(0).standard_normal((2, model.size), np.float32) / model.size**0.5
-        image = model.product(flat, u, None, 0)
+        random = np.random.default_rng(0)
+        u = random.standard_normal(model.size, np.float32) / model.size**0.5
+        off = model.product(flat, u, None, 0)
         if model.is_exact:
             return Errors(calls=Calls(hvp=1))
-        off = image + model.product(flat, v, None, 0) - model.product(flat, u + v, None, 0)
+        v = random.standard_normal(model.size, np.float32) / model.size**0.5
+        u += v
+        off += model.product(flat, v, None, 0)
+        del v
+        off -= model.product(flat, u, None, 0)
         return Errors(0.0, _SAFETY * float(np.linalg.norm(off)), Calls(hvp=3))
 
 
