@@ -3,6 +3,8 @@
 import copy
 import io
 
+import jax
+import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
@@ -132,3 +134,17 @@ def test_what_cannot_be_used_is_refused():
     train(model, adam := torch.optim.Adam(model.parameters()), 1)
     with pytest.raises(fl.InputError, match="state_dict: got the state of another optimizer"):
         ft.DiffGrad(parameters).load_state_dict(adam.state_dict())
+
+
+def test_a_state_that_keeps_the_gradient_does_not_share_its_memory():
+    def delayed(lr):
+        return optax.GradientTransformation(
+            lambda x: jax.tree.map(jnp.zeros_like, x), lambda g, last, x: (jax.tree.map(lambda a: -lr * a, last), g)
+        )
+
+    weight = torch.nn.Parameter(torch.zeros(64))
+    optimizer, weight.grad = ft.OptaxOptimizer([weight], delayed, 1.0), torch.zeros(64)
+    for value in (1, 10, 100):
+        weight.grad.fill_(value)
+        optimizer.step()
+    assert weight.tolist() == [-11] * 64

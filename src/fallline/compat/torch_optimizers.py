@@ -1,6 +1,6 @@
 """Optax transformations, ours among them, as `torch.optim.Optimizer`s. Import them from `fallline.compat.torch`.
 
-A step is one compiled JAX call for each parameter group. Gradients and updates cross by DLPack, without a copy.
+A step is one compiled JAX call for each parameter group. Gradients and updates cross without a copy.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from jaxtyping import PyTree
 from ..core import trees
 from ..core.errors import InputError, check_nonnegative, in_one_line
 from ..core.extra_arguments import declared
-from ..core.models.tensors import as_tensor, pytorch
+from ..core.models.tensors import as_array, as_tensor, pytorch
 from ..descent import adagrad_norm, diffgrad, m_fac, psgd_lie_groups
 
 __all__ = ["MFAC", "PSGD", "AdaGradNorm", "DiffGrad", "OptaxOptimizer"]
@@ -85,7 +85,7 @@ class OptaxOptimizer(Optimizer):
         return tuple(p.shape)
 
     def _arrays(self, group: Mapping[str, Any], tensors: list[Any]) -> dict[str, Any]:
-        """Tensors like a group's parameters as JAX arrays by name. Unnamed ones count as weights."""
+        """Tensors like a group's parameters as arrays by name. Unnamed ones count as weights."""
         names = group.get("param_names") or [f"{i:06}.weight" for i in range(len(tensors))]
         return {name: _array(a, self._shape(a)) for name, a in zip(names, tensors, strict=True)}
 
@@ -229,8 +229,8 @@ def _precision_of(group: Mapping[str, Any]) -> Any:
 
 
 def _array(tensor: Any, shape: tuple[int, ...] = ()) -> Any:
-    tensor = tensor.detach().to_dense().cpu().contiguous().view(shape)
-    return jnp.from_dlpack(tensor.float() if tensor.element_size() < 4 else tensor)
+    """A NumPy view: a compiled call reads it in place, and far sooner than `jnp.from_dlpack` makes an array."""
+    return as_array(tensor).reshape(shape)
 
 
 def _stored(leaf: Any) -> Any:
