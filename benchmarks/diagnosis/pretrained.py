@@ -3,8 +3,9 @@
     python -m benchmarks.diagnosis.pretrained [minilm | resnet | distilgpt2] [PART ...]
 
 The parts are products, certify, stationary, diagnose, limit, eigenvalues and diffgrad; by default all. A run replaces
-the recorded tables of its own model and parts only. Times are those of the processor, with PyTorch on one thread. Memory is the peak
-resident size above that of the training at rest, in copies of the model, activations included; it needs Linux.
+the recorded tables of its own model and parts only. Times are those of the processor, with PyTorch on one thread.
+Memory is the peak resident size above that of the training at rest, in copies of the model, activations included; it
+needs Linux.
 """
 
 from __future__ import annotations

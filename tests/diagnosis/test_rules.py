@@ -61,7 +61,8 @@ def diagnosis(losses=LEVEL, revived=(), dead=0, noise=2, batch=64, penalty=0, ed
 
     now, facts = (losses or LEVEL)[0], {"size": 1.4, "moved": 0.01, **others}
     return Diagnosis(
-        **dict.fromkeys(("findings", "largest", "smallest", "trace", "eigenvalues", "descent", "kinks", "seconds")),
+        **dict.fromkeys(("largest", "smallest", "trace", "eigenvalues", "descent", "kinks", "seconds")),
+        findings=(),
         loss=measured(now + shift),
         uninformed=unit * (1 + shift),
         dependence=measured(chance - now),
@@ -129,6 +130,7 @@ CASES = {
     "at chance, and not even one batch": ({"losses": STUCK, "remedies": {ONE_BATCH: 1}}, [NOTHING]),
     "at chance, unlike new weights": ({"losses": STUCK, "revived": FRESH, "remedies": {ONE_BATCH: 0.2}}, [START]),
     "at chance, until the rate is far higher": ({"losses": STUCK, "remedies": {FASTEST: 0.5}}, [LOW]),
+    "learning, but far behind new weights": ({"losses": (0.8, 0.8, 0.8, 0.8, 0.9), "revived": FRESH}, [START]),
     "collapsed by large steps": ({"losses": STUCK, "revived": (1, 1, 0.5)}, [HIGH]),
 }
 

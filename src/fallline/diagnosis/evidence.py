@@ -65,8 +65,14 @@ def learns(found: Diagnosis, trial: Trial) -> bool:
     """Whether after a trial the model has learned, or is on its way: with a lower loss than now, from its inputs."""
     if has_learned(found, trial.loss, trial.dependence):
         return True
-    falls = found.trials["now"].loss.value - trial.loss.value >= MATTERS * scale_of(found)
-    return falls and (trial.dependence is None or exceeds(found, trial.dependence, TRACE, 3))
+    fall = found.trials["now"].loss.value - trial.loss.value
+    if fall < MATTERS * scale_of(found):
+        return False
+    if trial.dependence is None or exceeds(found, trial.dependence, TRACE, 3):
+        return True
+    # On few batches the dependence is uncertain. A clear fall below guessing, all lost by shuffling, shows it too.
+    below = Estimate(min(fall, found.uninformed - trial.loss.value), trial.loss.error)
+    return exceeds(found, below, REGAINED, 3) and trial.dependence.value >= fall
 
 
 def is_learning(found: Diagnosis) -> bool:

@@ -169,7 +169,7 @@ class Examination:
         if causes(found, training):
             return
         if saddle_signs(found, training):
-            self._try(named.PERTURBED, self._after(training.run._replace(x=layers.perturbed(training))))
+            self._try(named.PERTURBED, self._after(training.run._replace(x=layers.perturbed(training, found.layers))))
         has_grown = any((layer.size or 0) > named.LARGE for layer in found.layers)
         if not found.revived and (has_grown or named.helps(found, SLOWER) or unstable_sign(found)):
             self._try_rates(training.begun(layers.renewed(training)), "revived", groups=False)

@@ -32,7 +32,7 @@ _SCALES = ("weight", "scale", "gamma")  # names of the factors of a normalizatio
 _USUAL = 0.05, 2.0  # sizes that are not rescaled
 _EMBEDDING = 0.02, 0.5  # root mean squares of an embedding that count as the size 1
 _FELT = 1e-5  # the relative change of the loss that shows that it depends on an array
-_NOISE = 0.2  # relative to the size of the weights: what separates copies within a trial
+_NOISE = 0.2  # relative to the size of the weights, to leave a saddle
 _UPDATED = 0.1  # the share of an array's entries with a gradient that must change
 
 
@@ -95,12 +95,13 @@ def rescaled(training: Training) -> PyTree:
     return training.model.point(_rescaled(training))
 
 
-def perturbed(training: Training) -> PyTree:
-    """The parameters with noise on the weights, of a fifth of their size or of the usual one."""
+def perturbed(training: Training, reports: Sequence[LayerReport]) -> PyTree:
+    """The parameters with noise on the weights: of a fifth of their size, and of their whole size on copies."""
     flat, random = training.model.flat(training.x).copy(), np.random.default_rng(0)
-    for layer in filter(_is_matrix, training.layers):
-        part = flat[layer.place]
-        part += _NOISE * (_rms(part) or layer.fan_in**-0.5) * random.standard_normal(part.size, np.float32)
+    for layer, report in zip(training.layers, reports, strict=True):
+        if _is_matrix(layer):
+            size = (1 if report.copies else _NOISE) * (_rms(part := flat[layer.place]) or layer.fan_in**-0.5)
+            part += size * random.standard_normal(part.size, np.float32)
     return training.model.point(flat)
 
 

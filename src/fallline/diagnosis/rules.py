@@ -18,6 +18,7 @@ from .evidence import (
     AS_IT_IS,
     DRIFT,
     KILLED,
+    LITTLE,
     LOWER,
     MATTERS,
     MEASURED,
@@ -49,8 +50,8 @@ def findings(found: Diagnosis, training: Training) -> list[Finding]:
     if (named := causes(found, training)) or AS_IT_IS not in found.trials:
         return named
     if is_learning(found):
-        return ended(found) if found.restarted and training.has_ended else []
-    return _poor_start(found) or _unrelated_labels(found) or [_not_learning(found)]
+        return _poor_start(found, LITTLE) or (ended(found) if found.restarted and training.has_ended else [])
+    return _poor_start(found, MATTERS) or _unrelated_labels(found) or [_not_learning(found)]
 
 
 def suspicions(found: Diagnosis, training: Training) -> list[Finding]:
@@ -133,14 +134,14 @@ def _initialization(found: Diagnosis, training: Training) -> list[Finding]:
     return [Finding("bad initialization", said, advice, trial.gain.value, share * scale_of(found), MEASURED)]
 
 
-def _poor_start(found: Diagnosis) -> list[Finding]:
-    """A model that learns nothing, although the same training of new weights does."""
+def _poor_start(found: Diagnosis, share: float) -> list[Finding]:
+    """A model that the same training of new weights overtakes within a trial, by this share of the loss's scale."""
     if (trial := found.revived.get(AS_IT_IS)) is None or not learns(found, trial):
         return []
-    lead, least = found.trials[AS_IT_IS].loss.value - trial.loss.value, MATTERS * scale_of(found)
+    lead, least = found.trials[AS_IT_IS].loss.value - trial.loss.value, share * scale_of(found)
     if lead < least:
         return []
-    said = f"from its present weights the model learns nothing, and from new ones it reaches a loss of {trial.loss}"
+    said = f"after {found.steps} steps the loss is {found.trials[AS_IT_IS].loss}, and from new weights {trial.loss}"
     advice = "initialize it again; if it had learned before, look for the step at which the loss jumped"
     return [Finding("bad initialization", said, advice, lead, least, MEASURED)]
 
@@ -154,7 +155,10 @@ def _unrelated_labels(found: Diagnosis) -> list[Finding]:
     level = found.trials["now"].loss.value - TRACE * scale_of(found)
     trials = (trial for trial in (*found.trials.values(), *found.revived.values()) if trial is not fitted)
     others = [trial.dependence for trial in trials if trial.loss.value < level]
-    if any(number is not None and exceeds(found, number, TRACE, 3) for number in (found.dependence, *others)):
+    if exceeds(found, found.dependence, TRACE, 3):
+        return []
+    # A large dependence that is merely uncertain is no evidence that there is none.
+    if any(a is not None and (exceeds(found, a, TRACE, 3) or exceeds(found, a, MATTERS, 0)) for a in others):
         return []
     if fitted.dependence is None or not exceeds(found, fitted.dependence, REGAINED):
         return []
@@ -201,7 +205,7 @@ def _copies(found: Diagnosis, training: Training) -> list[Finding]:
         return []
     layer = copied[0]
     said = f"{layer.copies} of {layer.units} units of {layer.name} are copies of others, and learn the same"
-    advice = "add noise of a fifth of their size to the weights: copies never separate by themselves"
+    advice = "add noise of their own size to these weights: copies never separate by themselves"
     return [Finding("saddle", said, advice, layer.copies, 1, "equal units have equal gradients")]
 
 
