@@ -45,8 +45,8 @@ def minilm():
 
 def distilgpt2():
     model = transformers.AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2")
-    batches = [dict.fromkeys(("input_ids", "labels"), topics(4, 32)[0]) for _ in range(24)]
-    return "DistilGPT2, 4 × 32 tokens, AdamW", model, batches, torch.optim.AdamW(model.parameters(), 1e-4)
+    batches = [dict.fromkeys(("input_ids", "labels"), topics(2, 16)[0]) for _ in range(24)]
+    return "DistilGPT2, 2 × 16 tokens, AdamW", model, batches, torch.optim.AdamW(model.parameters(), 1e-4)
 
 
 def resnet():
@@ -120,7 +120,7 @@ def stationary(model, batches, optimizer):
         return loss(model, batches[-1]) - (linear(model) - here)
 
     here = linear(model).item()
-    found, seconds, copies = measured(lambda: fl.certify(tilted, model, key=0, max_hvp=24), model)
+    found, seconds, copies = measured(lambda: fl.certify(tilted, model, key=0, max_hvp=16), model)
     model.train()
     return {"verdict": str(found.verdict), "products": int(found.calls.hvp), "seconds": seconds, "extra copies": copies}
 

@@ -46,8 +46,9 @@ def training(data=INPUTS):
 
 
 def diagnosis(losses=LEVEL, revived=(), dead=0, noise=2, batch=64, penalty=0, edge=None, unit=1, shift=0, **others):
-    """Shuffled labels have the loss `chance`. `remedies` are the losses of further trials."""
+    """Shuffled labels have the loss `chance`. `remedies` are the losses of further trials, `anew` from new weights."""
     remedies, chance = others.pop("remedies", {}), others.pop("chance", 1)
+    anew = others.pop("anew", {})
 
     def measured(value):
         return Estimate(unit * value, unit * 0.001)
@@ -72,7 +73,7 @@ def diagnosis(losses=LEVEL, revived=(), dead=0, noise=2, batch=64, penalty=0, ed
         edge=edge and Estimate(edge, 0),
         penalty=unit * penalty,
         trials=trials(losses, remedies),
-        revived=trials(revived, {}),
+        revived=trials(revived, anew),
         layers=tuple(LayerReport(layer.name, layer.shape, None, dead < 10, 10, dead, 0, **facts) for layer in LAYERS),
         batch_size=batch,
         steps=50,
@@ -131,6 +132,10 @@ CASES = {
     "at chance, unlike new weights": ({"losses": STUCK, "revived": FRESH, "remedies": {ONE_BATCH: 0.2}}, [START]),
     "at chance, until the rate is far higher": ({"losses": STUCK, "remedies": {FASTEST: 0.5}}, [LOW]),
     "learning, but far behind new weights": ({"losses": (0.8, 0.8, 0.8, 0.8, 0.9), "revived": FRESH}, [START]),
+    "collapsed by decay": (
+        {"losses": STUCK, "revived": STUCK, "anew": {NO_DECAY: 0.5}, "remedies": {NO_DECAY: 1, ONE_BATCH: 0.2}},
+        [DECAY],
+    ),
     "collapsed by large steps": ({"losses": STUCK, "revived": (1, 1, 0.5)}, [HIGH]),
 }
 

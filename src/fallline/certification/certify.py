@@ -127,6 +127,7 @@ def certify(
     - `problem`, `x`, `lower`, `upper`, `constraints`, `args`, `has_aux`: as for `minimize`. Coordinates that the
       objective pushes against a bound are left out; the curvature counts on the others, along the constraints.
       `x` may be a `torch.nn.Module`, which is not changed; `problem(module, *args)` then returns a scalar tensor.
+      For one of more than 4 million parameters, without bounds or constraints, no minimum is proved.
     - `key`: a key of `jax.random`, or a seed, for Lanczos' random start. Needed with more than 2,000 real coordinates
       (or more than `max_hvp`), where the dense Hessian is not computed.
     - `tolerance`: a point is stationary if the gradient can lower the value by at most `tolerance` · |f|; where f is

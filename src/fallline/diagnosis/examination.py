@@ -155,13 +155,19 @@ class Examination:
         is_stuck = is_open and named.is_stuck(self.found)
         if blocking_layer(self.found) or is_open and not is_stuck and worst.dead >= named.KILLED * max(worst.units, 1):
             dead = np.unpackbits(self._dead)[: training.size].view(bool)
-            self._try_rates(training.begun(layers.renewed(training, dead)), "revived")
+            self._try_anew(layers.renewed(training, dead))
         elif is_stuck:
-            self._try_rates(training.begun(layers.renewed(training)), "revived")
+            self._try_anew(layers.renewed(training))
         if is_stuck and not named.is_learning(self.found):
             x = trials.follow(training, training.run, self.steps, [0])
             before = measuring.losses(training, training.x, [0])
             self._add(named.ONE_BATCH, trials.judged(training, x, self.steps, [0], before, True)[0])
+
+    def _try_anew(self, x: PyTree) -> None:
+        """From new weights. Where nothing is learned from them either, decay may shrink them before they can."""
+        usual = self._try_rates(begin := self.training.begun(x), "revived")
+        if (self.found.penalty or 0) > 0 and not named.learns(self.found, self.found.revived[AS_IT_IS]):
+            self._add(named.NO_DECAY, self._judged(self._after(begin, decays=False), usual)[0], "revived")
 
     def _try_after_curvature(self) -> None:
         """Before the all-clear: the remedies for a saddle, and for steps that have done lasting damage."""

@@ -79,6 +79,7 @@ def dead(found: Diagnosis, layer: LayerReport) -> list[Finding]:
         return []
     is_killed = found.revived[SLOWER].gain.value >= 0  # a larger batch speeds up a sound start too
     causes, sign = too_large(found, found.revived, "from new weights, ") if is_killed else [], dead_sign(layer)
+    causes += _lasting_decay(found)
     advice = "initialize this layer again, after the change above" if causes else sign.advice
     if not causes and (layer.size or 0) < GROWN:
         advice = "initialize this layer again: neither rate nor batch kills it, so see its first weights and its inputs"
@@ -196,6 +197,20 @@ def heavy_decay(found: Diagnosis) -> bool:
 
 def decay(found: Diagnosis) -> list[Finding]:
     """Weight decay, if the training does better without it."""
+    return _present_decay(found) or _lasting_decay(found)
+
+
+def _lasting_decay(found: Diagnosis) -> list[Finding]:
+    """Decay that has left weights too small to recover: only new ones learn without it."""
+    trial = found.revived.get(NO_DECAY)
+    if trial is None or not learns(found, trial) or not exceeds(found, trial.gain, REGAINED):
+        return []
+    said = f"from new weights the loss is {found.revived[AS_IT_IS].loss}, and {NO_DECAY} {trial.loss}"
+    advice, least = "lower the weight decay, ten times, and start again", REGAINED * scale_of(found)
+    return [Finding("too much weight decay", said, advice, trial.gain.value, least, MEASURED)]
+
+
+def _present_decay(found: Diagnosis) -> list[Finding]:
     if not helps(found, NO_DECAY, MATTERS / 2):
         return []
     gain, least = found.trials[NO_DECAY].gain, MATTERS * scale_of(found)
