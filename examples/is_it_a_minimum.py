@@ -111,7 +111,7 @@ def autoencoder() -> tuple[list[Section], str, Any]:
         ("minimum of rank 10, by NumPy's SVD", f"{optimum:.12f}"),
         ("relative error where Adam stopped", f"{before:.4f}"),
         ("relative error after the escape", f"{after:.1e}"),
-        (f"|cosine| of the way out and {COMPONENT}", f"{cosine:.9f}"),
+        (f"|cosine| of the escape direction and {COMPONENT}", f"{cosine:.9f}"),
         *accounts(story),
     ]
     print()
@@ -121,7 +121,7 @@ def autoencoder() -> tuple[list[Section], str, Any]:
     picture = draw(story, optimum, sixth, components[5], cosine)
     lead = (
         f"Adam stopped {before:.0%} above the minimum of rank 10, at a strict saddle; "
-        f"the way out is {COMPONENT}, and it leads to the global minimum."
+        f"the escape direction is {COMPONENT}, and it leads to the global minimum."
     )
     sections = [
         Section("A linear autoencoder, widened", text=large.description, figures=[(figures.to_svg(picture), CAPTION)]),
@@ -184,7 +184,7 @@ def draw(story: Story, optimum: float, direction: Any, component: Any, cosine: f
     axis.set(xlabel="step", ylabel="loss / minimum − 1", ylim=(3e-17, 300))
     axis.legend(frameon=False, fontsize=9, loc="lower left")
     axis.spines[["top", "right"]].set_visible(False)
-    figures.show_image(left, "the way out of the saddle", problems.as_image(direction))
+    figures.show_image(left, "the escape direction", problems.as_image(direction))
     figures.show_image(right, f"{COMPONENT}\n(|cosine| {cosine:.6f})", problems.as_image(component))
     return figure
 

@@ -278,4 +278,4 @@ def test_ctrl_c_keeps_the_points_and_their_metrics(x64, monkeypatch):
     swept = fl.sweep(bowl, jnp.ones(3), SGDS, keys=range(3), metrics={"first": lambda x: x[0]})
     assert (swept.status.code == fl.Ending.INTERRUPTED).all()
     np.testing.assert_allclose(swept.metrics["first"][:, 0], [0.25, 0.64])
-    assert shown[0] == (1, "0 of 6 lanes have ended") and shown[-1] == (2, "metrics of lane 6 of 6")
+    assert shown[0] == (1, "0 of 6 runs have ended") and shown[-1] == (2, "metrics of run 6 of 6")

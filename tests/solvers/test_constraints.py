@@ -30,7 +30,7 @@ def test_bounds_equations_and_inequalities_together(x64):
     assert found.status.converged and found.certificate.is_minimum
     np.testing.assert_allclose(found.x, [1, 4.74299964, 3.82114998, 1.37940829], atol=1e-7)
     assert set(found.certificate.multipliers) == {"x[0]", "constraint 0", "constraint 1"}
-    assert "held by x[0] (slope 1.1)" in str(found)
+    assert "active: x[0] (multiplier 1.1)" in str(found)
 
 
 @pytest.mark.slow

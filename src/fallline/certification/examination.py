@@ -196,7 +196,7 @@ class Examination:
         self.calls += used
         if not grown:
             return ""
-        return f"the value falls towards 0 for as long as {grown} grow: no finite minimum without weight decay"
+        return f"the value falls toward 0 for as long as {grown} grow: no finite minimum without weight decay"
 
     def undecided(self, reason: str) -> Finding:
         """The verdict from values alone, where derivatives prove nothing."""

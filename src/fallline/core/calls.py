@@ -35,7 +35,7 @@ class Calls(eqx.Module):
         counts = self.__dict__.get("counts", {})
         if name in counts:
             return counts[name]
-        raise AttributeError(f"no oracle {name!r} in this account of {', '.join(counts)}")
+        raise AttributeError(f"no oracle {name!r} among the counts of {', '.join(counts)}")
 
     def __add__(self, other: Calls) -> Calls:
         both = {**self.counts, **other.counts}
@@ -112,7 +112,7 @@ def cost_vector(weights: Mapping[str, float], known: Mapping[str, float] = COST)
     **Raises:** `InputError` for a name that is no oracle, or a price that is not a number of at least 0.
     """
     if not isinstance(weights, Mapping):
-        raise InputError("weights", repr(weights), "prices by the names of oracles, such as {'hvp': 2.0}")
+        raise InputError("weights", repr(weights), "costs by the names of oracles, such as {'hvp': 2.0}")
     for name, price in weights.items():
         check_choice("weights", name, known)
         check_nonnegative(name, price)

@@ -103,7 +103,7 @@ class Certificate:
     @property
     def held(self) -> str:
         """The active bounds and constraints, with their multipliers, in words."""
-        shown = [f"{name} (slope {slope:.2g})" for name, slope in list(self.multipliers.items())[:6]]
+        shown = [f"{name} (multiplier {value:.2g})" for name, value in list(self.multipliers.items())[:6]]
         more = len(self.multipliers) - len(shown)
         return ", ".join(shown) + (f" and {more} more" if more > 0 else "")
 
@@ -143,8 +143,8 @@ class Certificate:
         if self.infeasibility is not None:
             lines.append(f"  infeasibility    {self.infeasibility:.1e}")
         if self.multipliers:
-            lines.append(f"  held by          {self.held}")
+            lines.append(f"  active           {self.held}")
         if self.decrease is not None:
-            lines.append(f"  the way out      step {self.step:.3g} along v lowers the value by {self.decrease:.6g}")
+            lines.append(f"  escape           step {self.step:.3g} along v lowers the value by {self.decrease:.6g}")
         lines.append(f"  calls            {self.calls}, {self.seconds:.2f} s")
         return "\n".join(lines)

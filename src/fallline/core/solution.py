@@ -95,7 +95,7 @@ class Solution(eqx.Module, Result):
         lines = [f"{self.status}"]
         if self.certificate is not None:
             lines.append(f"{self.certificate.verdict}: {self.certificate.reason}")
-            lines += [f"held by {self.certificate.held}"] if self.certificate.multipliers else []
+            lines += [f"active: {self.certificate.held}"] if self.certificate.multipliers else []
         if self.uncertainty is not None:
             lines.append(str(self.uncertainty))
         if len(self.minima) > 1:

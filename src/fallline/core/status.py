@@ -37,7 +37,7 @@ _ADVICE = {
     Ending.POOR_FIT: "the method finished, but its answer does not explain the data. Check the units of the data, and "
     "that the model suits them. If the method has an option `noise`, raise it for noisier data",
     Ending.UNCERTIFIED: "the method finished, but this is not proved to be a minimum; `certificate` has the evidence",
-    Ending.INFEASIBLE: "no point that meets the constraints was found; another start may find one, if there is one",
+    Ending.INFEASIBLE: "no point that meets the constraints was found; another initial point may find one",
 }
 
 OWN_TEST = -1

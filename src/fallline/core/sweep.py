@@ -160,7 +160,7 @@ def sweep(
         swept = lanes.run(clock, shape, bar, interrupted)
         found = []
         for lane in np.ndindex(shape) if metrics else ():
-            bar.update(int(swept.steps.max()), f"metrics of lane {len(found) + 1} of {lanes.count}")
+            bar.update(int(swept.steps.max()), f"metrics of run {len(found) + 1} of {lanes.count}")
             found.append(metrics_at(metrics, first.rebuild(jax.tree.map(operator.itemgetter(lane), swept.state.x))))
     measured = {name: np.reshape([one[name] for one in found], shape) for name in metrics}
     return dataclasses.replace(swept, metrics=measured)
@@ -216,7 +216,7 @@ def _stacked(rows: list[Any], repeats: int, argument: str) -> Any:
         raise InputError(argument, f"{len(rows)} of different structure", expected)
     columns = list(zip(*(leaves for leaves, _ in split), strict=True))
     if any(len({(np.shape(a), jnp.result_type(a)) for a in column}) > 1 for column in columns):
-        raise InputError(argument, "arrays of different shapes or dtypes", "the same shapes and dtypes in all lanes")
+        raise InputError(argument, "arrays of different shapes or dtypes", "the same shapes and dtypes in all runs")
     return static.join([jnp.repeat(jnp.stack([jnp.asarray(a) for a in column]), repeats, axis=0) for column in columns])
 
 
@@ -314,7 +314,7 @@ class _Lanes:
         steps = 0 if ended.all() else setup.steps
         for step in pacing.in_chunks(advance, 0, steps, every, rows, history, pace):
             ended = np.asarray(carry.monitor.code) > Ending.RUNNING
-            bar.update(step, f"{int(np.sum(ended))} of {self.count} lanes have ended")
+            bar.update(step, f"{int(np.sum(ended))} of {self.count} runs have ended")
             interrupted_at = interrupted()
             if ended.all() or interrupted_at:
                 break

@@ -90,7 +90,7 @@ class TeamPPO(EpisodeSolver):
     def check(self, problem: Any, x: PyTree) -> None:
         super().check(problem, x)
         if self.anneal is not None and not isinstance(x.graph, LearntGraph):
-            raise InputError("anneal", self.anneal, "None with a fixed graph: only a learnt one can be annealed")
+            raise InputError("anneal", self.anneal, "None with a fixed graph: only a learned one can be annealed")
 
     def _adam(self) -> optax.GradientTransformation:
         adam = optax.adam(self.step_size, eps=1e-5)
