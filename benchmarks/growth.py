@@ -19,6 +19,7 @@ from typing import Any
 import jax
 import numpy as np
 
+import fallline as fl
 from benchmarks.timing import report
 
 __all__ = ["Error", "Run", "grow"]
@@ -59,7 +60,7 @@ def grow(families: Mapping[str, tuple[Callable[[int], tuple[Run, Error | None]],
     """
     rows: dict[str, Any] = {}
     for name, (make, sizes) in families.items():
-        seconds, memory = [], []
+        seconds, memory, steps = [], [], []
         for n in sizes:
             run, error = make(n)
             jax.block_until_ready(run())  # compiles
@@ -70,6 +71,8 @@ def grow(families: Mapping[str, tuple[Callable[[int], tuple[Run, Error | None]],
             seconds.append(min(spent for _, spent, _ in runs))
             memory.append(max(1.0, *(taken for *_, taken in runs)))
             assert error is None or error(answer) < 1e-6, f"{name}, {n}: {answer}, error {error(answer):.1e}"
+            if isinstance(answer, fl.Solution) and error is not None:
+                steps.append(int(answer.steps))
         rows[name] = {
             "problem": getattr(make, "func", make).__doc__,
             "sizes n": ", ".join(map(str, sizes)),
@@ -77,6 +80,10 @@ def grow(families: Mapping[str, tuple[Callable[[int], tuple[Run, Error | None]],
             "time exponent": round(slope(sizes, seconds), 1),
             "MB": ", ".join(f"{taken / 1e6:.1f}" for taken in memory),
             "memory exponent": round(slope(sizes, memory), 1),
+            "iterations": ", ".join(map(str, steps)),
         }
         print(name, file=sys.stderr, flush=True)
+    if not any(row["iterations"] for row in rows.values()):
+        for row in rows.values():
+            del row["iterations"]
     report("method", rows)

@@ -318,12 +318,14 @@ def benchmark(name):
     """The recorded results of a benchmark, such as "solvers/nist", as tables with their command and hardware."""
     found = json.loads((ROOT / "benchmarks" / "results" / f"{name}.json").read_text("utf-8"))
     for title, rows in found["tables"].items():
+        if title.startswith("profile:"):  # for developers
+            continue
         first = next(iter(rows.values()))
         columns = list(first) if isinstance(first, dict) else [""]
         yield f"\n| {' | '.join([title, *columns])} |\n|{'---|' * (len(columns) + 1)}\n"
         for heading, row in rows.items():
             cells = row.values() if isinstance(row, dict) else [row]
-            yield f"| {' | '.join([heading, *(f'{c:.3g}' if isinstance(c, float) else str(c) for c in cells)])} |\n"
+            yield f"| {' | '.join([heading, *(f'{c:z.3g}' if isinstance(c, float) else str(c) for c in cells)])} |\n"
     machine = found["hardware"]
     yield f"\nMeasured by `{found['command']}` on {machine['cores']} cores ({machine['processor']}).\n"
 
