@@ -124,12 +124,12 @@ def certify(
     """Find out what kind of point `x` is: a minimum, a saddle, or not stationary.
 
     **Arguments:**
-    - `problem`, `x`, `lower`, `upper`, `constraints`, `args`, `has_aux`: as for `minimize`. Coordinates that the
-      objective pushes against a bound are left out; the curvature counts on the others, along the constraints.
-      `x` may be a `torch.nn.Module`, which is not changed; `problem(module, *args)` then returns a scalar tensor.
-      For one of more than 4 million parameters, without bounds or constraints, no minimum is proved.
-    - `key`: a key of `jax.random`, or a seed, for Lanczos' random start. Needed with more than 2,000 real coordinates
-      (or more than `max_hvp`), where the dense Hessian is not computed.
+    - `problem`, `x`, `lower`, `upper`, `constraints`, `args`, `has_aux`: as for `minimize`. Variables that the
+      objective pushes against a bound are left out; the curvature counts on the others, along the constraints. `x` may
+      be a `torch.nn.Module`, which is not changed; `problem(module, *args)` then returns a scalar tensor. For one of
+      more than 4 million parameters, without bounds or constraints, no minimum is proved.
+    - `key`: a key of `jax.random`, or a seed, for the random initial vector of Lanczos' method. Needed with more than
+      2,000 real variables (or more than `max_hvp`), where the dense Hessian is not computed.
     - `tolerance`: a point is stationary if the gradient can lower the value by at most `tolerance` · |f|; where f is
       near 0, if each variable is within √`tolerance` of its minimum. By default 1e-6, or 1e3 times the machine epsilon
       where that is more (1e-4 in float32).

@@ -29,10 +29,10 @@ class Environment(eqx.Module):
     - `reset`: `key -> (observation, state)`. The state is any pytree. The observation is an array in any units:
       `Policy` and `TeamPolicy` standardize it.
     - `step`: `(key, state, action) -> (observation, state, reward, done)`, where the last two are scalars.
-    - `actions`: the number of actions to choose from; or a tuple, the shape of an action that is real numbers.
-    - `horizon`: the most steps of an episode.
-    - `agents`: the size of a team that shares the reward. Its observation has the shape `(agents, features)`, and its
-      action is a whole number for each agent.
+    - `actions`: the number of discrete actions; or a tuple, the shape of a continuous action.
+    - `horizon`: the maximum length of an episode.
+    - `agents`: the number of cooperative agents (a team), which share the reward. Its observation has the shape
+      `(agents, features)`, and its action is an integer for each agent.
     - `allowed`: for a team, `state -> booleans` of shape `(agents, actions)`, the actions that may be chosen.
 
     **Raises:** `InputError` where a function fails or returns other shapes. The functions are traced, not run.
@@ -84,7 +84,7 @@ class Environment(eqx.Module):
 
     @property
     def is_discrete(self) -> bool:
-        """Whether an action is a choice among several, and not real numbers."""
+        """Whether an action is discrete, not continuous."""
         return isinstance(self.actions, int)
 
     def action_like(self, dtype: Any) -> jax.ShapeDtypeStruct:
@@ -116,7 +116,7 @@ def as_environment(environment: Any, horizon: int | None = None) -> Environment:
       `gymnax.make` returns them; a JaxMARL environment whose agents have observations of one size and the same number
       of actions (the team gets the mean of their rewards); or an `Environment`. Wrappers of these libraries act, an
       environment's own truncation ends an episode, and actions are clipped to their box.
-    - `horizon`: the most steps of an episode; by default the environment's own limit. It takes the place of gymnax's
+    - `horizon`: the maximum length of an episode; by default the environment's own limit. It replaces gymnax's
       limit, also where it is longer. An episode of Gymnasium or JaxMARL can only be shortened.
 
     **Raises:** `InputError` for anything else, and for a name without the extra `gymnax`.

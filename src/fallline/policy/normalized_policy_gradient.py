@@ -6,8 +6,8 @@ The return J(θ) = E Σ_h γʰ r_h has unbiased estimates of its gradient and it
     g = ∇Φ,     B u = g (∇log p(τ | θ) · u) + ∇²Φ u
 
 An average of past gradients lags behind θ. N-PG-IGT makes up for that by playing at a point ahead, and N-HARPG by a
-Hessian product from a second episode, played at a uniform point θ̂ of the last step u = θ_t − θ_{t−1}. Neither needs
-importance weights.
+Hessian–vector product from a second episode, played at a uniform point θ̂ of the last step u = θ_t − θ_{t−1}. Neither
+needs importance weights.
 
     N-PG-IGT:  d ← (1 − η_t) d + η_t g(θ_t + u (1 − η_t)/η_t)
     N-HARPG:   d ← (1 − η_t) (d + B(θ̂) u) + η_t g(θ_t)
@@ -269,13 +269,13 @@ def policy_gradient(
     """A policy gradient method as a solver of a `PolicyProblem`, for `minimize` and `sweep`.
 
     **Arguments:**
-    - `step_size`: the length of the first step. Long steps learn sooner, but can make a policy sure of a poor action.
-      For `"harpg"` and `"plain"` it multiplies the gradient. By default the first step is about 0.05 long: for
+    - `step_size`: the length of the first step. Long steps learn sooner, but can make a policy collapse to a poor
+      action. For `"harpg"` and `"plain"` it multiplies the gradient. By default the first step is about 0.05 long: for
       those two, 16 episodes at the start measure the gradient.
     - `method`: `"n-pg-igt"`, `"n-harpg"`, `"harpg"`, normalized `"momentum"`, or the `"plain"` policy gradient.
-    - `schedule`: steps that shrink like t^(−1/4) (`"slow"`), or as the guarantee asks (`"paper"`).
-    - `episodes`: how many are averaged in a gradient. (N)-HARPG plays as many again for its Hessian product.
-    - `baseline`: whether an estimate of each state's value is subtracted, which lowers the noise.
+    - `schedule`: steps that shrink like t^(−1/4) (`"slow"`), or as the guarantee requires (`"paper"`).
+    - `episodes`: how many are averaged in a gradient. (N)-HARPG plays as many again for its Hessian–vector product.
+    - `baseline`: whether an estimate of each state's value is subtracted, which reduces the variance.
 
     **Raises:** `InputError` for an unknown name or a number out of range.
 
@@ -308,10 +308,10 @@ def normalized_policy_gradient(
 
     **Arguments:**
     - `environment`: an `Environment`, one of Gymnasium or gymnax, or a name of gymnax; see `as_environment`.
-    - `policy`: the start, a model from an observation to logits or to a Gaussian's `(mean, standard deviation)`. The
-      default is a linear `Policy`.
+    - `policy`: the initial policy, a model from an observation to logits or to a Gaussian's
+      `(mean, standard deviation)`. The default is a linear `Policy`.
     - `solver`: a `policy_gradient(...)`; by default N-PG-IGT with a baseline.
-    - `discount`: the factor by which a reward counts less for each step that it comes later.
+    - `discount`: the discount factor per step, in [0, 1).
     - `steps`, `every`, `key`, and `options` such as `checkpoint`: as for `minimize`.
 
     **Returns:** a `Solution` whose `x` is the policy. `history["total_reward"]` is the learning curve, and

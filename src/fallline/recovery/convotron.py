@@ -1,4 +1,4 @@
-"""Convotron: learn the filter of one convolutional layer, with overlapping patches and no starting point to choose.
+"""Convotron: learn the filter of one convolutional layer, with overlapping patches and no initial point to choose.
 
 The model is the mean over k patches P_i x of an input, with one filter w of r weights,
 
@@ -17,7 +17,7 @@ so the step converges for all η < 4k/((1 + α) λ_max(P)). The second formula i
 
 | paper      | here                                                             |
 |------------|------------------------------------------------------------------|
-| P_1 … P_k  | `patches`, the coordinates of an input that each patch takes     |
+| P_1 … P_k  | `patches`, the indices of each patch in an input            |
 | α          | `leak`                                                           |
 | η          | `step_size`, in units of 2k/((1 + α) λ_max(P))                   |
 
@@ -65,7 +65,7 @@ _FEW = 30
 
 
 def patch_indices(shape: Sequence[int], filter_shape: Sequence[int], stride: int = 1) -> Int[np.ndarray, "k r"]:
-    """The coordinates, in a flattened input of this shape, of each patch at this stride: a row for each.
+    """The indices, in a flattened input of this shape, of each patch at this stride: a row for each.
 
     **Raises:** `InputError` for a filter that does not fit.
     """
@@ -89,7 +89,7 @@ class OneFilter(EmpiricalRisk):
     **Arguments:**
     - `X`, of shape (n, length) or (n, height, width): the inputs, as likely as their negatives; `y`, of shape (n,).
     - `filter_shape`: a length, or a height and a width; `stride`: the distance of patches. Or `patches`, an integer
-      array of shape (k, r): the coordinates that each patch takes of the flattened input.
+      array of shape (k, r): the indices of each patch in the flattened input.
     - `first_alone`: the step uses the first patch alone, for Gaussian inputs; the others must not overlap it.
     - `leak`: α, the slope of σ below 0; `batch_size`: how many examples a step sees, by default all.
 
@@ -180,7 +180,7 @@ class OneFilter(EmpiricalRisk):
         return jnp.linalg.norm((self.predict(x, patches) - y) / unit) / jnp.where(size > 0, size, 1)
 
     def beside_mean(self, x: Float[Array, ...]) -> BesideMean:
-        """The misfit beside that of the mean of y."""
+        """The misfit compared with that of the mean of y."""
         patches, _, y = self.data
         return beside_mean(self.predict(x, patches) - y, jnp.asarray(y))
 
@@ -254,9 +254,9 @@ def convotron(
 
     **Arguments:**
     - `X`, `y`, `filter_shape`, `stride`, `patches`, `first_alone`, `leak`, `batch_size`: see `OneFilter`.
-    - `step_size`: a share of 2k/((1 + α) λ_max(P)): 1 by default, 0.1 with minibatches.
+    - `step_size`: a fraction of 2k/((1 + α) λ_max(P)): 1 by default, 0.1 with minibatches.
     - `noise`: the largest relative misfit, ‖f(X) − y‖ / ‖y‖, with which a run counts as converged; see `recover`.
-    - `steps`: the most steps; `key`: for minibatches.
+    - `steps`: the step limit; `key`: for minibatches.
 
     **Returns:** the `Solution`, with its `misfit`; `x` is the filter.
 

@@ -33,12 +33,12 @@ iterates stay incoherent without a regularizer. The constants and the power of t
 Departures: the paper measures in the frequency domain and writes xᴴ a, so that its x is the conjugate of ours. A step
 that would raise the misfit is undone and η halved, to grow back by 5 % a step: with few data the fixed η = 0.5
 diverges. The steps of the subgradient method have the lengths η 0.98ᵗ, relative to the pair. The regularizer's d is
-the largest size that the norm of the data allows, and the start is not projected.
+the largest size that the norm of the data allows, and the initial point is not projected.
 
 Use it where codes can be chosen: 12 masks of random signs determine a photograph and its blur, and 4 of them do in
 twice as many steps. One photograph without masks has fewer data than unknowns. A blur with nearly all energy in one
 frequency, such as a wide box, is not found, which `incoherence` shows. Masks that block light do not have the mean 0
-that the start needs: subtract the mean over the exposures from masks and photographs. For photographs use
+that the initialization needs: subtract the mean over the exposures from masks and photographs. For photographs use
 `mode="same"`: the default, as in the papers, wraps around at the edges and has the blur's origin in its corner.
 """
 
@@ -78,12 +78,12 @@ def blind_deconvolution(
 
     **Arguments:**
     - `codes`: masks of shape (L, *signal) for L exposures; or a matrix of shape (m, n) that spreads a signal of n
-      coordinates over m samples.
+      entries over m samples.
     - `data`: what was measured, `blur ∗ (mask · signal)` for each mask, of the masks' shape; with a matrix (m,).
     - `blur`: the shape of the blur, such as (15, 15); a number for the same size along each axis.
     - `mode`: `"circular"`, or `"same"` for a centered blur and a dark surround, as in
       `scipy.signal.convolve(mask * signal, blur, mode="same")`.
-    - `loss`: `"squared"`, or `"absolute"` where some data are grossly wrong.
+    - `loss`: `"squared"`, or `"absolute"` for data with outliers.
     - `incoherence`: a bound on μ² of the blur, which turns on the regularizer.
     - `x0`, `step_size`, `noise`, `steps`, `key`: as for `nonconvex_demixing`.
 

@@ -4,8 +4,8 @@ Finds hᵢ and xᵢ, i = 1 … s, from
 
     y = Σᵢ hᵢ ∗ (Cᵢ xᵢ)
 
-where each source has its own known code Cᵢ. The start and the steps are those of `blind_deconvolution`, with all
-sources moved at once by one residual, r = Σᵢ hᵢ ∗ (Cᵢ xᵢ) − y:
+where each source has its own known code Cᵢ. The initialization and the steps are those of `blind_deconvolution`, with
+all sources moved at once by one residual, r = Σᵢ hᵢ ∗ (Cᵢ xᵢ) − y:
 
     start:  h_i, x_i from the leading singular triple of Cᵢ's part of the adjoint of y; or at random
     loop:   h_i ← h_i − (η/(gᵢ ‖x_i‖²)) ∇_{h_i},   x_i ← x_i − (η/(gᵢ ‖h_i‖²)) ∇_{x_i}
@@ -24,7 +24,7 @@ the error falls like (1 − η/(16κ))ᵗ, down to a multiple of the noise. The 
 
 Departures: those of `blind_deconvolution`. So the step size of theory, of the order 1/s, is not needed: η begins at
 0.5 and is smaller only after a step that failed. Real matrices with uneven or correlated columns are made orthogonal
-first, unless a start is given.
+first, unless an initial point is given.
 
 Use it for short packets that several devices send at once, without pilots that measure their channels: each source is
 found up to one complex factor, which a single known symbol settles. Codes must differ; their order is that of the
@@ -74,7 +74,7 @@ class Deconvolved(eqx.Module, Result):
     - `misfit`: ‖prediction − data‖ / ‖data‖, without outliers for `loss="absolute"`.
     - `incoherence`: μ² of each filter, the energy of its strongest frequency over the average: from 1 to the number of
       taps. Near that number the data say little about the other frequencies, and the method fails.
-    - `data`, `unknowns`: how many numbers were given, and how many were asked for.
+    - `data`, `unknowns`: the numbers of measurements and of unknowns.
     - `run`: the `Solution`, with status and history; its `x` is `Pair(filter, signal)`, always with a leading axis.
       It is never "converged" where the data are fewer than the unknowns.
     """
@@ -145,13 +145,13 @@ def nonconvex_demixing(
     - `data`: the sum that was measured, of shape (m,), or (L, *signal) with masks.
     - `taps`: the length of a filter; with masks its shape.
     - `mode`: `"circular"`, or `"same"` for the centered convolution of `scipy.signal.convolve(…, mode="same")`.
-    - `loss`: `"squared"`, or `"absolute"` where some data are grossly wrong.
+    - `loss`: `"squared"`, or `"absolute"` for data with outliers.
     - `incoherence`: a bound on μ² of the filters, which turns on the regularizer.
     - `x0`: `"spectral"`, `"random"` or a `Pair(filter, signal)` of arrays with a leading axis of sources.
     - `step_size`: η, which does not depend on the units of the data; the largest one, since it is halved where it
       fails. For `"absolute"` it is the length of the first step, relative to the pairs.
     - `noise`: the largest relative misfit with which a run counts as converged.
-    - `steps`: the most steps; `key`: for the random start.
+    - `steps`: the step limit; `key`: for the random initialization.
 
     **Returns:** a `Deconvolved`, whose `signal` and `filter` have a leading axis of sources.
 
