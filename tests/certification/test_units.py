@@ -27,23 +27,23 @@ def test_no_verdict_on_generated_points_is_false(dtype, kind):
     assert found[right] >= 12, found
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("kind", "index"),
-    [("beside a saddle", 26), ("beside a saddle", 356), ("slope along a kink", 244)],
-    ids=["units 2e11 apart", "units 2e11 apart, value near 0", "all other variables far from their origins"],
-)
-def test_a_slope_is_not_hidden_by_the_other_variables(x32, kind, index):
-    rng = np.random.default_rng([2026, list(KINDS).index(kind)])
-    fn, x, data = [generate(rng, kind, np.float32) for _ in range(index + 1)][-1]
-    assert fl.certify(fn, x, args=(data,)).verdict is Verdict.NOT_STATIONARY
+HARD_POINTS = {
+    "a slope, units 2e11 apart": (np.float32, 2026, "beside a saddle", 26),
+    "the same with a value near 0": (np.float32, 2026, "beside a saddle", 356),
+    "a slope, all other variables far from their origins": (np.float32, 2026, "slope along a kink", 244),
+    "negative curvature that fades like a slope": (np.float64, 2027, "saddle", 195),
+    "a short step that bends, but to no flat minimum": (np.float64, 2028, "beside a minimum", 662),
+    "the same on a kink": (np.float64, 2028, "slope along a kink", 82),
+}
 
 
 @pytest.mark.slow
-def test_negative_curvature_along_a_flat_direction_is_not_taken_for_a_slope(x64):
-    rng = np.random.default_rng([2027, list(KINDS).index("saddle")])
-    fn, x, data = [generate(rng, "saddle", np.float64) for _ in range(196)][-1]
-    assert fl.certify(fn, x, args=(data,)).verdict is Verdict.STRICT_SADDLE
+@pytest.mark.parametrize(("precision", "seed", "kind", "index"), HARD_POINTS.values(), ids=HARD_POINTS)
+def test_one_variable_is_not_hidden_by_the_others(precision, seed, kind, index):
+    rng = np.random.default_rng([seed, list(KINDS).index(kind)])
+    fn, x, data = [generate(rng, kind, precision) for _ in range(index + 1)][-1]
+    with jax.enable_x64(precision is np.float64):
+        assert fl.certify(fn, x, args=(data,)).verdict is KINDS[kind][0]
 
 
 @pytest.mark.slow

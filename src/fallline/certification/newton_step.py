@@ -24,6 +24,7 @@ __all__ = ["Newton", "first_order", "newton"]
 
 MOST_CHANGE = 0.25  # the largest relative change h of the Hessian along Newton's step
 _CONTRACTION = 0.25  # the largest ratio of the second Newton step to the first
+_FLAT_CHANGE, _FLAT_CONTRACTION = 0.49, 0.29  # h is 1/2 on |x|³ and more on higher powers; the ratio is 8/27 on x⁴
 _BLOCK = 64  # vectors with which the change of a large Hessian is measured
 _SOLVE_STEPS = 100
 _SOLVED = 1e-3  # the residual of Newton's equation, relative to the gradient
@@ -57,6 +58,11 @@ class Newton:
     def proves(self) -> bool:
         """Whether it is proved that a minimum is near."""
         return self.change <= MOST_CHANGE and self.contraction <= _CONTRACTION
+
+    @property
+    def fades(self) -> bool:
+        """Whether the curvature fades along the step as it does beside a flat minimum."""
+        return not (self.change < _FLAT_CHANGE and self.contraction < _FLAT_CONTRACTION)
 
 
 @with_problem

@@ -66,7 +66,7 @@ def negligible(at: Examination, near: Newton) -> Negligible | None:
     # Where the function bends within the step, the step is not short for it, whatever the units say.
     # Beside a flat minimum with the value 0, as that of x⁴, it does so at any distance.
     is_convex = at.spectrum is None or at.spectrum.rayleigh >= -at.facts["curvature_tolerance"]
-    is_flat_zero = is_convex and not near.proves and near.gain >= _VANISHING * abs(at.value)
+    is_flat_zero = is_convex and near.fades and near.gain >= _VANISHING * abs(at.value)
     is_straight = near.contraction <= _CURVED or is_flat_zero
     if is_straight and _is_short(at, near, np.maximum(np.abs(near.step), near.widths)):
         return Negligible.STEP
