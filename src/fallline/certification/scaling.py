@@ -24,7 +24,7 @@ def equilibrate(hessian: np.ndarray) -> np.ndarray:
 
     They are powers of two, so that scaling by them rounds nothing. A variable without any curvature keeps the unit 1.
     """
-    largest = np.finfo(hessian.dtype).maxexp // 4
+    largest = np.finfo(hessian.dtype).maxexp * 3 // 8
     sizes = np.abs(hessian.astype(np.float64))
     curved, units = sizes.any(axis=1), np.ones(len(sizes))
     if not (curved.any() and np.isfinite(sizes).all()):
