@@ -34,6 +34,7 @@ HARD_POINTS = {
     "negative curvature that fades like a slope": (np.float64, 2027, "saddle", 195),
     "a short step that bends, but to no flat minimum": (np.float64, 2028, "beside a minimum", 662),
     "the same on a kink": (np.float64, 2028, "slope along a kink", 82),
+    "a short step with a deep fall beside a saddle": (np.float32, 2029, "beside a saddle", 97),
     "negative curvature, units 3e11 apart": (np.float32, 2028, "saddle", 359),
 }
 

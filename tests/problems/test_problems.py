@@ -175,7 +175,9 @@ def test_a_widened_autoencoder_computes_the_same_function(x64):
     x = narrow.start(KEY)
     y = widen_autoencoder(x, 5)
     assert y["encode"].shape == (64, 5) and y["decode"].shape == (5, 64)
-    np.testing.assert_array_equal(y["encode"] @ y["decode"], x["encode"] @ x["decode"])
+    np.testing.assert_array_equal(y["encode"][:, :3], x["encode"])
+    np.testing.assert_array_equal(y["decode"][:3], x["decode"])
+    np.testing.assert_array_equal(y["encode"][:, 3:] @ y["decode"][3:], 0)
     assert float(at(wide.problem, y)[0]) == float(at(narrow.problem, x)[0])
     jax.tree.map(np.testing.assert_array_equal, widen_autoencoder(x, 3), x)
 

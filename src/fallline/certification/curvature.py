@@ -45,7 +45,7 @@ def saddle(at: Examination, v: np.ndarray, curvature: float, deflate: np.ndarray
         near, which = _newton(at, at.spectrum, deflate), best % len(at.ladder)
         # Beside the depth of the valley below a saddle a gain is small too, if there is a valley.
         depth = decrease if which > 0 and np.isfinite(falls[best - 1]) else 0.0
-        why = Negligible.VALUE if near.gain <= _SHALLOW * depth else negligible(at, near)
+        why = Negligible.VALUE if near.gain <= _SHALLOW * depth else negligible(at, near, has_scale=depth > 0)
         is_off, is_measured = why is None or (is_off and why is not Negligible.ROUNDING), why is None
         if not is_off and (lower := descent(at, [], near)):  # along a flat direction, which Newton's step leaves out
             at.way_out(lower)

@@ -59,8 +59,11 @@ def has_arrived(at: Examination, near: Newton) -> bool:
     return bool(np.all(np.abs(near.step) <= at.close * np.maximum(sizes, at.subject.one)))
 
 
-def negligible(at: Examination, near: Newton) -> Negligible | None:
-    """Why the gain of Newton's step does not count; None if it does."""
+def negligible(at: Examination, near: Newton, *, has_scale: bool = False) -> Negligible | None:
+    """Why the gain of Newton's step does not count; None if it does.
+
+    `has_scale`: the caller has another scale for gains, such as the depth of a valley: a short step is no excuse.
+    """
     if near.gain <= at.settings.tolerance * abs(at.value) + 2 * at.errors.gradient**2 / near.least:
         return Negligible.VALUE
     # Where the function bends within the step, the step is not short for it, whatever the units say.
@@ -68,7 +71,7 @@ def negligible(at: Examination, near: Newton) -> Negligible | None:
     is_convex = at.spectrum is None or at.spectrum.rayleigh >= -at.facts["curvature_tolerance"]
     is_flat_zero = is_convex and near.fades and near.gain >= _VANISHING * abs(at.value)
     is_straight = near.contraction <= _CURVED or is_flat_zero
-    if is_straight and _is_short(at, near, np.maximum(np.abs(near.step), near.widths)):
+    if is_straight and not has_scale and _is_short(at, near, np.maximum(np.abs(near.step), near.widths)):
         return Negligible.STEP
     if near.gain <= at.rounding_rise(30) and at.value - near.value <= at.rounding_rise(3):
         return Negligible.ROUNDING
