@@ -47,7 +47,9 @@ def saddle(at: Examination, v: np.ndarray, curvature: float, deflate: np.ndarray
         depth = decrease if which > 0 and np.isfinite(falls[best - 1]) else 0.0
         why = Negligible.VALUE if near.gain <= _SHALLOW * depth else negligible(at, near, has_scale=depth > 0)
         is_off, is_measured = why is None or (is_off and why is not Negligible.ROUNDING), why is None
-        if not is_off and (lower := descent(at, [], near)):  # along a flat direction, which Newton's step leaves out
+        # Newton's step leaves out the flat directions.
+        lower = None if is_off else descent(at, [], near, has_scale=depth > 0)
+        if lower and lower.decrease > _SHALLOW * depth:
             at.way_out(lower)
             return unfinished(at, lower.decrease)
     at.way_out(Lower(v, step, decrease))

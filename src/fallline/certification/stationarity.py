@@ -111,10 +111,13 @@ def unfinished(at: Examination, gain: float) -> Finding:
     return Finding(Verdict.NOT_STATIONARY, f"{reason}: {at.endless() or 'go on minimizing'}", is_measured=True)
 
 
-def descent(at: Examination, rows: list[np.ndarray], near: Newton | None = None) -> Lower | None:
+def descent(
+    at: Examination, rows: list[np.ndarray], near: Newton | None = None, *, has_scale: bool = False
+) -> Lower | None:
     """The largest decrease of first order that counts, measured along the rows and, with `near`, the flat directions.
 
     The Hessian does not tell what can be gained along directions whose curvature is lost in its rounding errors.
+    `has_scale`: as for `negligible`.
     """
     eigen = None if near is None or at.spectrum is None else at.spectrum.eigen
     if near is not None and eigen is not None:
@@ -130,7 +133,7 @@ def descent(at: Examination, rows: list[np.ndarray], near: Newton | None = None)
         end = _end_of_first_order(falls, least)
         if end is None:
             continue
-        if near and falls[end] <= 2 * abs(at.value) and _is_short(at, near, steps[end] * row):
+        if near and not has_scale and falls[end] <= 2 * abs(at.value) and _is_short(at, near, steps[end] * row):
             continue  # a value on its way to 0
         if near and falls[end] > 2 * steps[end] * (at.errors.gradient - float(row @ at.gradient)):
             continue  # the gradient does not explain it: negative curvature that fades looks linear for a while
