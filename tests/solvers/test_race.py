@@ -376,7 +376,9 @@ def test_seconds_limit_the_race_and_a_rule_each_run(x64):
 
 
 def test_an_interrupt_in_the_last_chunk_of_a_run_ends_the_race(x64, monkeypatch):
-    monkeypatch.setattr("fallline.core.execution.closing", lambda bar: signal.raise_signal(signal.SIGINT) or closing(bar))
+    monkeypatch.setattr(
+        "fallline.core.execution.closing", lambda bar: signal.raise_signal(signal.SIGINT) or closing(bar)
+    )
     result = fl.race(wells, START, PAIR, steps=1)
     assert result.interrupted and len(result.solutions) == 1
 
