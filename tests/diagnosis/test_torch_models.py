@@ -135,6 +135,12 @@ def test_top_eigenvalues_are_those_of_the_dense_hessian_with_and_without_adam():
         np.testing.assert_allclose(found.largest, torch.linalg.eigvalsh(matrix).flip(0)[:2], rtol=0.01)
 
 
+def test_certify_needs_no_hessian_for_a_deep_network_whose_loss_explodes_nearby():
+    model, x = nn.Sequential(*(nn.Linear(200, 200, bias=False) for _ in range(12))), torch.ones(1, 200)
+    found = fl.certify(lambda model: (model(x) - 1).square().mean(), model)
+    assert found.verdict is fl.Verdict.NOT_STATIONARY and not found.calls.hvp
+
+
 def test_certify_does_not_blame_derivatives_for_the_rounding_of_bfloat16():
     model, batch = gpt2().bfloat16().eval(), counting(4)
     found = fl.certify(*ft.problem(model, lambda model: loss(model, batch)), key=0, max_hvp=20)

@@ -23,7 +23,16 @@ from ..core.models.torch_problem import TorchProblem
 from ..core.prepared import Prepared
 from .newton_step import first_order
 
-__all__ = ["Slope", "first_test", "is_large", "precision_of", "problem_of_module", "slope_of", "slope_of_module"]
+__all__ = [
+    "Slope",
+    "first_test",
+    "is_large",
+    "is_near_zero",
+    "precision_of",
+    "problem_of_module",
+    "slope_of",
+    "slope_of_module",
+]
 
 _MANY_ARRAYS, _LARGE = 8, 200_000  # beyond both, in arrays and in coordinates, a point counts as a large network
 _FIRST, _SHORTER = 0.4, 0.25  # the decrease that the first step aims at, relative to |f|; and of each further one
@@ -55,28 +64,47 @@ def is_large(point: PyTree) -> bool:
 class Slope(NamedTuple):
     """Value and gradient at a point, and `moved(change)`: the value at the point plus a vector, which it may overwrite.
 
-    `rounding` is the machine epsilon of the coarsest parameter.
+    `rounding` is the machine epsilon of the coarsest parameter; `point` is the point as a vector.
     """
 
     value: float
     gradient: np.ndarray
     moved: Callable[[np.ndarray], float]
     rounding: float
+    point: np.ndarray
+
+
+def is_near_zero(value: float, point: np.ndarray, moved: Callable[[np.ndarray], float], tolerance: float) -> bool:
+    """Whether a value is as small as beside a minimum of value 0: relative to that at the origin, or next to it."""
+    if max(point.max(), -point.min()) <= tolerance**0.5:
+        return True
+    try:
+        return not abs(value) > tolerance * abs(moved(-point))
+    except InputError:  # a loss that is not defined there
+        return True
 
 
 def slope_of(prepared: Prepared) -> Slope:
     """That of a JAX problem."""
     problem, x = prepared.problem, prepared.x
-    value, gradient, _ = first_order(problem, x, np.zeros(trees.flat_size(x), trees.real_dtype(x)))
+    value, gradient, flat = first_order(problem, x, np.zeros(trees.flat_size(x), trees.real_dtype(x)))
     rounding = float(np.finfo(gradient.dtype).eps)
-    return Slope(float(value), np.asarray(gradient), lambda change: float(first_order(problem, x, change)[0]), rounding)
+    return Slope(
+        float(value),
+        np.asarray(gradient),
+        lambda change: float(first_order(problem, x, change)[0]),
+        rounding,
+        np.asarray(flat),
+    )
 
 
 def slope_of_module(problem: TorchProblem, x: Any) -> Slope:
     """That of a PyTorch module, without a detour through JAX."""
     model, flat = problem.model, problem.flat(x)
     value, gradient = model.gradient(flat, None, 0)
-    return Slope(value, gradient, lambda change: model.loss(np.add(change, flat, out=change), None, 0), model.rounding)
+    return Slope(
+        value, gradient, lambda change: model.loss(np.add(change, flat, out=change), None, 0), model.rounding, flat
+    )
 
 
 def first_test(at: Slope, x: Any, tolerance: float, seconds: float | None, clock: float) -> Certificate | None:
@@ -95,6 +123,8 @@ def first_test(at: Slope, x: Any, tolerance: float, seconds: float | None, clock
     calls += Calls(value=1)
     # Beside a minimum of value 0 every decrease is large relative to the value.
     is_zero = abs(value) <= tolerance**0.5 * abs(at.moved(np.copysign(tolerance**0.5, at.gradient)))
+    if is_zero:  # so large a change of all weights can make the loss of a deep network explode
+        is_zero, calls = is_near_zero(value, at.point, at.moved, tolerance), calls + Calls(value=1)
     while norm and share > least and (is_coarse or not is_zero):
         if seconds is not None and time.perf_counter() - clock > seconds:
             reason = f"the time limit of {seconds:g} s was reached before the verdict was certain"

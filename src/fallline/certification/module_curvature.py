@@ -19,6 +19,7 @@ from ..core.models.torch_problem import TorchProblem
 from ..core.progress import Bar, interruptible
 from ..parts.lanczos_in_place import combination, follow_in_place, inner, start_in_place
 from ..parts.linalg import lanczos_gap, tridiagonal_eigh
+from .large_models import is_near_zero
 
 __all__ = ["certify_module", "is_large_module"]
 
@@ -138,7 +139,8 @@ class _Tests:
                 gain = max(gain, fall)
         # Beside a minimum of value 0 every decrease is large relative to the value.
         is_short = max(step.max(), -step.min()) <= self.tolerance**0.5 * min(max(self.x.max(), -self.x.min()) or 1, 1)
-        return 0.0 if gain <= least or is_short and gain > abs(self.value) / 4 else gain
+        is_zero = is_near_zero(self.value, self.x, lambda v: self.value - self._decrease(v, 1.0), self.tolerance)
+        return 0.0 if gain <= least or is_short and is_zero else gain
 
     def _spectrum(self, product: Callable[[Any], np.ndarray]) -> np.ndarray:
         """As `spectrum.lanczos_spectrum`. Returns the weights of the vector of the least curvature."""
