@@ -71,8 +71,9 @@ def test_distance_of_vectors_is_over_the_best_phase():
 def test_lift_and_measure_agree():
     op = Dense(jnp.asarray(RNG.standard_normal((11, N1 * N2))), (N1, N2))
     square = Dense(jnp.asarray(RNG.standard_normal((11, N1 * N1))), (N1, N1))
-    np.testing.assert_allclose(TwoFactors(R).lift(factors()), LEFT @ RIGHT.T, rtol=1e-14)
-    np.testing.assert_allclose(PSD(R).lift(jnp.asarray(LEFT)), LEFT @ LEFT.T, rtol=1e-14)
+    for lifted, right in ((TwoFactors(R).lift(factors()), RIGHT), (PSD(R).lift(jnp.asarray(LEFT)), LEFT)):
+        rounding = R * np.finfo(float).eps * (np.abs(LEFT) @ np.abs(right).T)  # of two sums of R products
+        np.testing.assert_array_less(np.abs(lifted - LEFT @ right.T), rounding)
     for structure, operator, x in ((TwoFactors(R), op, factors()), (PSD(R), square, jnp.asarray(LEFT))):
         measured = np.asarray(operator.matrix) @ np.ravel(structure.lift(x))
         np.testing.assert_allclose(structure.measure(operator, x), measured, rtol=1e-12)
