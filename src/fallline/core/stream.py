@@ -76,7 +76,10 @@ class Stream(Problem):
 
     def placed(self, batch: PyTree) -> PyTree:
         """A batch on the devices, as the `data` of its problem."""
-        return jax.device_put(batch)
+        if jax.default_backend() != "cpu":
+            return jax.device_put(batch)
+        # A compiled step takes NumPy's arrays faster than `device_put` does. A loader may reuse its buffers.
+        return jax.tree.map(lambda a: a.copy() if isinstance(a, np.ndarray) else jnp.asarray(a), batch)
 
     def problem_of(self, data: PyTree) -> Problem:
         """The problem of one step. It has the field `data` and the method `advance_statistics`."""

@@ -38,6 +38,7 @@ def opened(stream: Prepared, solver: Solver, *, tracks: bool) -> tuple[Prepared,
     given, is_wide = stream.declared, jax.config.read("jax_enable_x64")
     assert isinstance(given, Stream)
     given.check_solver(solver)
+    placed = given.placed
 
     def convert(batch: Any) -> PyTree:
         batch = without_tensors(dict(batch) if isinstance(batch, Mapping) else batch)
@@ -46,7 +47,7 @@ def opened(stream: Prepared, solver: Solver, *, tracks: bool) -> tuple[Prepared,
             for leaf in jax.tree.leaves(batch):
                 if np.dtype(getattr(leaf, "dtype", type(leaf))).kind in "OSUMm":
                     raise InputError("batches", f"one with {trees.describe(leaf)}", "pytrees of arrays of numbers")
-            return given.placed(batch)
+            return placed(batch)
 
     reader = BatchReader(given.source(), convert, given.prefetch, tracks=tracks)
     problem = bind(given.problem_of(reader.first), stream.x, stream.rebuild)
