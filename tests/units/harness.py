@@ -106,6 +106,8 @@ VARIANTS = (
     Variant("outlier", False, outlier=1e6),
 )
 EVERYDAY = tuple(variant for variant in VARIANTS if variant.everyday)
+# For costly calls, and those that compile again for integers.
+FEW = tuple(v for v in VARIANTS if v.name in ("plain", "factors to 1e3", "years", "factor 1e-6", "factor 1e6"))
 
 
 class Verdict(enum.Enum):

@@ -1,7 +1,9 @@
 """Forecasts, intervals, distances and priors from data in their own units."""
 
 import numpy as np
+import numpyro
 import pytest
+from numpyro.infer.autoguide import AutoNormal
 from scipy import stats
 from scipy.optimize import linear_sum_assignment
 from scipy.spatial.distance import cdist
@@ -51,12 +53,13 @@ def test_critic_distance(variant, standardize):
     )
 
 
-def test_smoothed_critic_distance(variant):
+@pytest.mark.parametrize("standardize", [False, True])
+def test_smoothed_critic_distance(variant, standardize):
     def measured():
         samples = variant.given(MOVED), variant.given(REAL)
-        return fi.smoothed_critic_distance(*samples, "gaussian", noises=[0.1], steps=100, standardize=True)
+        return fi.smoothed_critic_distance(*samples, "gaussian", noises=[0.1], steps=100, standardize=standardize)
 
-    check(variant, measured, lambda found: found.quality.beats_baseline)
+    check(variant, measured, lambda found: found.quality.beats_baseline, only_flagged=not standardize)
 
 
 def test_empirical_wasserstein(variant):
@@ -104,3 +107,56 @@ def test_niw_meta(variant):
 
     # The prior takes the parameters for independent, which they are only for centered features.
     check(variant, lambda: fi.niw_meta(squares, np.zeros(4), tasks, steps=300), is_right, only_flagged=True)
+
+
+def test_backtest(variant):
+    check(variant, lambda: fi.backtest(variant.given(SERIES)), lambda found: 0.8 < found.coverage[0] < 0.99)
+
+
+def test_adversarial_risk(variant):
+    weights, first = np.array([[1.0, 0, 0]]) / variant.scale(3), variant.restore(variant.values(REAL))[:, 0]
+    model, radius = [(weights, -weights @ variant.shift(3))], 0.5 * variant.scale(3)[0]
+    check(
+        variant,
+        lambda: fi.adversarial_risk(model, variant.given(REAL), np.where(first > 0, 1, -1), radius, held_out=True),
+        lambda found: abs(found.certified_error - np.mean(np.abs(first) <= 0.5)) < 0.02,
+    )
+
+
+def test_gaussian_critic_distance(variant):
+    """Two normal distributions that differ by the standard deviation of one coordinate."""
+    means = np.array([[0.0, 0.0], [1.0, 0.0]]) * variant.scale(2) + variant.shift(2)
+    covariances, radius = np.stack([np.diag(variant.scale(2) ** 2)] * 2), 10 * np.abs(means).max()
+    check(
+        variant,
+        lambda: fi.gaussian_critic_distance(means, covariances, radius),
+        lambda found: found == pytest.approx(variant.scale(2)[0], rel=0.02),
+    )
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("method", [fi.alice, fi.symmetric_vae], ids=lambda method: method.__name__)
+def test_a_generator_with_an_encoder(variant, method):
+    def is_right(found):
+        made = variant.restore(found.sample(1000))
+        return np.all(np.abs(made.mean(0)) < 0.5) and np.all(np.abs(np.log(made.std(0))) < 0.7)
+
+    check(variant, lambda: method(variant.given(REAL), 3, hidden=0, steps=300, learning_rate=0.01, critic="quadratic"), is_right)
+
+
+def regression(rows, y, widths):
+    weights = numpyro.sample("weights", numpyro.distributions.Normal(0, widths).to_event(1))
+    numpyro.sample("y", numpyro.distributions.Normal(rows @ weights[:3] + weights[3], 0.3), obs=y)
+
+
+@pytest.mark.release
+def test_fit(variant):
+    y, rows = REAL[:100] @ [1, -2, 1.5] + 0.3 * OTHER[:100, 0], variant.values(REAL[:100])
+    widths = 10 * np.append(1 / variant.scale(3), 1 + np.abs(variant.shift(3)) @ (1 / variant.scale(3)))
+
+    def is_right(found):
+        weights = np.asarray(found.x["weights_auto_loc"], float)
+        plain = np.column_stack([variant.restore(rows), np.ones(100)])
+        return np.sum((rows @ weights[:3] + weights[3] - y) ** 2) < 1.15 * np.linalg.lstsq(plain, y)[1][0]
+
+    check(variant, lambda: fi.fit(regression, AutoNormal(regression), (rows, y, widths)), is_right)

@@ -3,6 +3,7 @@
 import itertools
 from fractions import Fraction
 
+import jax
 import numpy as np
 import pytest
 
@@ -156,3 +157,100 @@ def test_sample_sparse(variant):
         lambda: landscape.sample_sparse(layers, 400, variant.given(TABLE)),
         lambda found: np.std(found.model(rows)[:, 0] - outputs) < 0.5 * np.std(outputs),
     )
+
+
+def test_dynamical_stability(variant):
+    largest = np.linalg.norm(variant.values(WIDE), 2) ** 2 / 3
+    check(
+        variant,
+        lambda: landscape.dynamical_stability(linear, np.zeros(5), variant.given(WIDE), np.zeros(3), step_size=0.1),
+        lambda found: is_close(found.largest_step, 2 / largest),
+    )
+
+
+def test_convergent_learning(variant):
+    other = variant.restore(variant.values(TABLE))[:, ::-1] * [1, 1, 0] + np.outer(np.sin(np.arange(40)), [0, 0, 1])
+    check(
+        variant,
+        lambda: landscape.convergent_learning([variant.given(TABLE), other]),
+        lambda common: np.array_equal(common.found > 0.99, [False, True, True]),
+    )
+
+
+def test_attention_margin(variant):
+    tokens, W = variant.values(FEW).reshape(3, 2, 2), np.array([[1.0], [0.0]])
+    scores = (tokens @ W)[..., 0]
+    check(
+        variant,
+        lambda: landscape.attention_margin(tokens, np.ones((3, 1)), W),
+        lambda found: is_close(found.margin, np.ptp(scores, axis=1).min()),
+    )
+
+
+def test_attention_path(variant):
+    """The second coordinate gives a token's score, and tells the better token of each pair."""
+    tokens = variant.values(FEW[:, None] * [[1, 0], [-0.5, 0]] + [[0, 0], [0, 1]])
+    head = np.array([0, 1]) / variant.scale(2)
+
+    def is_right(path):
+        scores = (tokens @ np.asarray(path.weights[-1], float))[..., 0]
+        return np.all(scores[:, 1] > scores[:, 0])
+
+    check(variant, lambda: landscape.attention_path(tokens, np.ones((6, 1)), np.ones(6), head), is_right, only_flagged=True)
+
+
+def test_deep_linear_width(variant):
+    y = TABLE @ Y + np.sin(np.arange(40.0))
+    rows = variant.values(TABLE)
+    least = np.linalg.lstsq(rows / np.abs(rows).max(axis=0), y, rcond=0)[1][0] / 2
+    check(
+        variant,
+        lambda: landscape.deep_linear_width(rows.T, y[None], [2], [4], seeds=[0], steps=2),
+        lambda sweep: is_close(sweep.optimum, least),
+    )
+
+
+def first_column(variant):
+    return jax.tree_util.Partial(above, np.float32(variant.shift(3)[0]), np.float32(variant.scale(3)[0]))
+
+
+def above(shift, scale, rows):
+    return (rows[:, 0] - shift) / scale
+
+
+def test_robustness_report(variant):
+    distances = np.abs(variant.restore(variant.values(TABLE))[:, 0])
+    task = variant.given(TABLE), (variant.values(TABLE)[:, 0] > variant.shift(3)[0]).astype(int)
+    check(
+        variant,
+        lambda: landscape.robustness_report(first_column(variant), task, 0.5 * variant.scale(3)[0]),
+        lambda report: abs(report.robust - np.mean(distances > 0.5)) < 0.03,
+    )
+
+
+def test_select_robust(variant):
+    task = variant.given(TABLE), (variant.values(TABLE)[:, 0] > variant.shift(3)[0]).astype(int)
+    biased = jax.tree_util.Partial(above, *np.float32([variant.shift(3)[0] + variant.scale(3)[0], variant.scale(3)[0]]))
+    check(variant, lambda: landscape.select_robust([biased, first_column(variant)], task), lambda c: c.index == 1)
+
+
+def test_harmonic_spectrum(variant):
+    """A linear residual has the degree 1 in any units."""
+    table = np.random.default_rng(1).standard_normal((400, 3))
+    residual = np.clip(variant.restore(variant.values(table)), -5, 5) @ Y
+    check(
+        variant,
+        lambda: landscape.harmonic_spectrum(residual, variant.given(table), degrees=2),
+        lambda found: found.energy[1] > 0.6,
+        only_flagged=True,
+    )
+
+
+def test_kernel_limit(variant):
+    rows = variant.values(WIDE)
+    norms = np.linalg.norm(rows, axis=1)
+    units = rows / norms[:, None]
+    angles = 2 * np.arctan2(*(np.linalg.norm(units[:, None] + sign * units, axis=2) for sign in (-1, 1)))
+    kernel = exactly(rows) @ exactly(rows).T * exactly((np.pi - angles) / (2 * np.pi))
+    least = 1 / np.linalg.eigvalsh(solved(kernel, exactly(np.eye(3))).astype(float))[-1]
+    check(variant, lambda: landscape.kernel_limit(variant.given(WIDE)), lambda found: is_close(found, least))

@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+import scipy.sparse
 
 from fallline import networks
 from units.harness import VARIANTS, check
@@ -97,4 +98,67 @@ def test_freenet(variant):
         variant,
         lambda: networks.freenet(variant.given(IMAGE), labels, steps=20, width=4),
         lambda cover: np.mean(cover.labels == truth) > 0.9,
+    )
+
+
+def two_layers(variant):
+    """|x₀| + max(x₁, 0) of the plain table, as a network for the variant's units; its last unit is never used."""
+    first = np.array([[1.0, 0], [-1, 0], [0, 1], [1, 1]]) / variant.scale(2)
+    return [(first, -first @ variant.shift(2)), (np.array([[1.0, 1, 1, 0]]), np.zeros(1))]
+
+
+def test_linear_pieces(variant):
+    ends = np.array([[-1.0, -3.0], [3.0, 1.0]]) * variant.scale(2) + variant.shift(2)
+    check(
+        variant,
+        lambda: networks.linear_pieces(two_layers(variant), *ends),
+        lambda pieces: len(pieces) == 3 and np.allclose(pieces.breakpoints, [0.25, 0.75], atol=0.01),
+    )
+
+
+def test_compact(variant):
+    rows = TABLE * variant.scale(2) + variant.shift(2)
+
+    def is_right(model):
+        (first, bias), (last, offset) = ((np.asarray(a, float) for a in layer) for layer in model)
+        outputs = np.maximum(rows @ first.T + bias, 0) @ last[0] + offset
+        return len(first) == 3 and np.allclose(outputs, np.abs(TABLE[:, 0]) + np.maximum(TABLE[:, 1], 0), atol=0.05)
+
+    check(variant, lambda: networks.compact(two_layers(variant), rows[0]), is_right)
+
+
+def test_lipschitz_bound(variant):
+    model = two_layers(variant)
+    steepest, product = np.linalg.norm(1 / variant.scale(2)), np.prod([np.linalg.norm(w, 2) for w, _ in model])
+    check(variant, lambda: networks.lipschitz_bound(model, (2,)), lambda found: steepest <= found <= 1.01 * product)
+
+
+def test_robust_accuracy(variant):
+    weights = np.array([[-1.0, 0], [1, 0]]) / variant.scale(2)
+    model, first = [(weights, -weights @ variant.shift(2))], variant.restore(variant.values(TABLE))[:, 0]
+    check(
+        variant,
+        lambda: networks.robust_accuracy(model, variant.given(TABLE), 1 * (first > 0), [0.5 * variant.scale(2)[0]]),
+        lambda found: np.allclose([found.attacked, found.proved], np.mean(np.abs(first) > 0.5), atol=0.02),
+    )
+
+
+def test_conv_singular_values(variant):
+    kernel = variant.values(IMAGE[:3, :3])
+    expected = np.linalg.norm(np.fft.fft2(kernel, (4, 4), axes=(0, 1)), axis=2)
+    check(
+        variant,
+        lambda: networks.conv_singular_values(kernel[..., None], (4, 4)),
+        lambda found: np.allclose(found, np.sort(expected.ravel())[::-1], atol=1e-3 * expected.max(), rtol=0),
+    )
+
+
+def test_deep_conjugate_direction(variant):
+    """The right side is in other units."""
+    matrix, b = scipy.sparse.diags([-1.0, 2.0, -1.0], [-1, 0, 1], (16, 16)), variant.values(TABLE[:16, 0])
+    expected = np.linalg.solve(matrix.toarray(), b)
+    check(
+        variant,
+        lambda: networks.deep_conjugate_direction(matrix, variant.given(TABLE[:16, 0])),
+        lambda run: np.linalg.norm(run.x - expected) < 0.01 * np.linalg.norm(expected),
     )

@@ -151,3 +151,22 @@ def test_learned_proximal_networks(variant):
         return fr.learned_proximal_networks(variant.given(SAMPLES), hidden=16, gammas=(), steps=600, batch_size=32)
 
     check(variant, call, is_right, only_flagged=True)
+
+
+def test_nonconvex_demixing(variant):
+    codes, taps = variant.values(CODES), [[0.6, -0.2, 0.3], [0.2, 0.7, -0.4]]
+    spread = codes @ (SIGNAL / variant.scale(4))
+    data = sum(taps[i][k] * np.roll(spread[i], k) for i in range(2) for k in range(3))
+    check(
+        variant,
+        lambda: fr.nonconvex_demixing(variant.given(CODES), data, 3),
+        lambda found: all(off_up_to_a_factor(signal * variant.scale(4), SIGNAL) < 0.05 for signal in found.signal),
+    )
+
+
+def test_phase_synchronization(variant):
+    """Each item's measurements are weighted by its own factor."""
+    signs, weights = np.sign(ROWS[:12, 0]), np.sqrt(variant.scale(12))
+    noise = np.triu(LOW_RANK[:12, :12], 1) / 4
+    pairs = (np.outer(signs, signs) + noise + noise.T) * np.outer(weights, weights)
+    check(variant, lambda: fr.phase_synchronization(pairs), lambda found: np.array_equal(found.x, signs * signs[0]))

@@ -76,3 +76,10 @@ def test_monge_gap(variant):
 
     options = {"fit": "energy", "width": 8, "hidden": 1, "batch_size": 32, "steps": 200, "learning_rate": 0.02}
     check(variant, lambda: transport.monge_gap(variant.given(CLOUD), moved, **options), is_right, only_flagged=True)
+
+
+def test_expert_router(variant):
+    """One factor and one shift for all scores. Each expert is the best for three tokens."""
+    best = np.arange(12) % 4
+    given = np.asarray(variant.given((3 * np.eye(4)[best] + COSTS[:, :4] / 3).ravel())).reshape(12, 4)
+    check(variant, lambda: transport.expert_router(given), lambda plan: np.mean(plan.x.argmax(axis=1) == best) > 0.9)

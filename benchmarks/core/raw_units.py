@@ -1,0 +1,82 @@
+"""Right, flagged and silently wrong answers on data in other units, by function: the cases of `tests/units`, counted.
+
+Arguments go to pytest. With any, each call that is not right is printed with what it said, and nothing is recorded.
+"""
+
+import collections
+import importlib
+import itertools
+import sys
+from pathlib import Path
+
+import pytest
+
+from benchmarks.timing import report
+
+TESTS = Path(__file__).parents[2] / "tests" / "units"
+VERDICTS = "right", "flagged", "silently wrong"
+
+
+class Counter:
+    """A plugin of pytest that takes the place of `harness.check`, and keeps (variant, verdict) by function."""
+
+    def __init__(self, is_verbose):
+        self.is_verbose = is_verbose
+        self.defaults, self.advised = collections.defaultdict(list), collections.defaultdict(list)
+
+    def pytest_sessionstart(self):  # not earlier: conftest.py sets JAX up before it is imported
+        self.harness, self.inventory = (importlib.import_module(f"units.{name}") for name in ("harness", "inventory"))
+        self.harness.check = self.check
+
+    def pytest_runtest_setup(self, item):
+        self.item = item
+
+    def check(self, variant, call, is_right, *, only_flagged=False, **options):
+        verdict, said = self.harness.judge(call, is_right, **options)
+        if self.is_verbose and verdict.value != "right":
+            print(f"\n{self.item.name}, {variant}: {verdict.value}: {said!r}")
+        if function := self.inventory.function_of(self.item.nodeid):
+            is_advised = hasattr(self.item, "callspec") and self.item.callspec.params.get("standardize")
+            (self.advised if is_advised else self.defaults)[function].append((variant, verdict.value))
+        return verdict
+
+    def row(self, functions):
+        verdicts = [verdict for name in functions for _, verdict in self.defaults[name] + self.advised[name]]
+        missed = [name for name in functions if missed_on(self.defaults[name])]
+        return {
+            "functions": len(functions),
+            "right by default": len(functions) - len(missed),
+            "right with `standardize=True`": sum(map(self.is_cured, missed)),
+            **{f"calls {verdict}": verdicts.count(verdict) for verdict in VERDICTS},
+        }
+
+    def is_cured(self, function):
+        return bool(self.advised[function]) and not missed_on(self.advised[function])
+
+
+def missed_on(cases):
+    """The everyday variants that have no right answer."""
+    return list(dict.fromkeys(str(variant) for variant, verdict in cases if variant.everyday and verdict != "right"))
+
+
+def main(arguments):
+    counter = Counter(is_verbose=bool(arguments))
+    skipped = [f"--ignore={TESTS / name}" for name in ("test_harness.py", "test_inventory.py")]
+    chosen = ["-s", *arguments] if arguments else [str(TESTS)]
+    if (failed := pytest.main(["-q", "-m", "", *skipped, *chosen], [counter])) or arguments:
+        return failed
+    functions = sorted(counter.defaults)
+    groups = itertools.groupby(functions, lambda name: name.partition(".")[0])
+    rows = {group: counter.row(list(names)) for group, names in groups} | {"all": counter.row(functions)}
+    report("subpackage", rows, "no silent wrong answer; 90% of the functions right by default")
+    rows = {
+        f"`{name}`": {"flagged on": ", ".join(missed), "`standardize=True`": "right" if counter.is_cured(name) else "–"}
+        for name in functions
+        if (missed := missed_on(counter.defaults[name]))
+    }
+    report("not right by default", rows)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,1 @@
+def function_of(nodeid): return None
