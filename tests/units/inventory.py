@@ -1,1 +1,2 @@
-def function_of(nodeid): return None
+def function_of(nodeid):
+    return None

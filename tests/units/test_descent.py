@@ -55,7 +55,10 @@ SOLVERS = {
     "psgd_lie_groups": (whole, lambda: fl.optimizer(descent.psgd_lie_groups(0.1))),
     "topk_sparsified": (sharded, lambda: fd.topk_sparsified(0.1, k=2)),
     "mem_sgd": (sharded, lambda: fd.mem_sgd()),
-    "byzantine_pgd": (sharded, lambda: fd.byzantine_pgd(0.1, fd.Median(), gradient_threshold=0.01, radius=0.1, distance=0.5)),
+    "byzantine_pgd": (
+        sharded,
+        lambda: fd.byzantine_pgd(0.1, fd.Median(), gradient_threshold=0.01, radius=0.1, distance=0.5),
+    ),
 }
 
 

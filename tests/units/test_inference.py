@@ -110,12 +110,12 @@ def test_niw_meta(variant):
 
 
 def test_backtest(variant):
-    check(variant, lambda: fi.backtest(variant.given(SERIES)), lambda found: 0.8 < found.coverage[0] < 0.99)
+    check(variant, lambda: fi.backtest(variant.given(SERIES)), lambda found: 0.8 < found.held[0] < 0.99)
 
 
 def test_adversarial_risk(variant):
     weights, first = np.array([[1.0, 0, 0]]) / variant.scale(3), variant.restore(variant.values(REAL))[:, 0]
-    model, radius = [(weights, -weights @ variant.shift(3))], 0.5 * variant.scale(3)[0]
+    model, radius = fi.monotone_network([(weights, -weights @ variant.shift(3), "identity")]), 0.5 * variant.scale(3)[0]
     check(
         variant,
         lambda: fi.adversarial_risk(model, variant.given(REAL), np.where(first > 0, 1, -1), radius, held_out=True),
@@ -141,7 +141,11 @@ def test_a_generator_with_an_encoder(variant, method):
         made = variant.restore(found.sample(1000))
         return np.all(np.abs(made.mean(0)) < 0.5) and np.all(np.abs(np.log(made.std(0))) < 0.7)
 
-    check(variant, lambda: method(variant.given(REAL), 3, hidden=0, steps=300, learning_rate=0.01, critic="quadratic"), is_right)
+    check(
+        variant,
+        lambda: method(variant.given(REAL), 3, hidden=0, steps=300, learning_rate=0.01, critic="quadratic"),
+        is_right,
+    )
 
 
 def regression(rows, y, widths):

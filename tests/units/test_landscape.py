@@ -134,7 +134,7 @@ def test_match_units(variant):
     )
 
 
-@pytest.mark.parametrize("standardize", [False, True])
+@pytest.mark.parametrize("standardize", [None, True])
 def test_quadratic_network(variant, standardize):
     rows = variant.values(TABLE)
     y = (rows @ (Y / np.sqrt(np.mean(rows**2, axis=0)))) ** 2
@@ -142,7 +142,6 @@ def test_quadratic_network(variant, standardize):
         variant,
         lambda: landscape.quadratic_network(variant.given(TABLE), y, standardize=standardize),
         lambda fit: np.mean((fit(rows) - y) ** 2) < 0.05 * np.var(y),
-        only_flagged=not standardize,
     )
 
 
@@ -187,16 +186,26 @@ def test_attention_margin(variant):
     )
 
 
-def test_attention_path(variant):
+def second(shift, scale, token):
+    return (token[1] - shift) / scale
+
+
+@pytest.mark.parametrize("standardize", [False, True])
+def test_attention_path(variant, standardize):
     """The second coordinate gives a token's score, and tells the better token of each pair."""
     tokens = variant.values(FEW[:, None] * [[1, 0], [-0.5, 0]] + [[0, 0], [0, 1]])
-    head = np.array([0, 1]) / variant.scale(2)
+    head = jax.tree_util.Partial(second, np.array(variant.shift(2)[1]), np.array(variant.scale(2)[1]))
 
     def is_right(path):
         scores = (tokens @ np.asarray(path.weights[-1], float))[..., 0]
         return np.all(scores[:, 1] > scores[:, 0])
 
-    check(variant, lambda: landscape.attention_path(tokens, np.ones((6, 1)), np.ones(6), head), is_right, only_flagged=True)
+    check(
+        variant,
+        lambda: landscape.attention_path(tokens, np.ones((6, 1)), np.ones(6), head, standardize=standardize),
+        is_right,
+        only_flagged=not standardize,
+    )
 
 
 def test_deep_linear_width(variant):
@@ -205,7 +214,7 @@ def test_deep_linear_width(variant):
     least = np.linalg.lstsq(rows / np.abs(rows).max(axis=0), y, rcond=0)[1][0] / 2
     check(
         variant,
-        lambda: landscape.deep_linear_width(rows.T, y[None], [2], [4], seeds=[0], steps=2),
+        lambda: landscape.deep_linear_width(rows.T, y[None], depths=[2], widths=[4], seeds=[0], steps=2),
         lambda sweep: is_close(sweep.optimum, least),
     )
 
@@ -242,7 +251,6 @@ def test_harmonic_spectrum(variant):
         variant,
         lambda: landscape.harmonic_spectrum(residual, variant.given(table), degrees=2),
         lambda found: found.energy[1] > 0.6,
-        only_flagged=True,
     )
 
 

@@ -60,7 +60,7 @@ def is_the_matrix(variant):
     return lambda run: off(variant.restore(np.asarray(run.x.left, float) @ np.asarray(run.x.right).T), truth) < 0.05
 
 
-@pytest.mark.parametrize("standardize", [False, True])
+@pytest.mark.parametrize("standardize", [None, True])
 def test_matrix_completion(variant, standardize):
     rows, columns = np.nonzero(KNOWN)
     values = np.asarray(variant.given(LOW_RANK))[KNOWN]
@@ -70,18 +70,16 @@ def test_matrix_completion(variant, standardize):
         variant,
         lambda: fr.matrix_completion(rows, columns, values, KNOWN.shape, rank, standardize=standardize),
         is_the_matrix(variant),
-        only_flagged=not standardize and variant.name == "years",
     )
 
 
-@pytest.mark.parametrize("standardize", [False, True])
+@pytest.mark.parametrize("standardize", [None, True])
 def test_robust_pca(variant, standardize):
     rank = 2 + variant.shift(24).any()
     check(
         variant,
         lambda: fr.robust_pca(variant.given(LOW_RANK), rank, 0.04, standardize=standardize),
         is_the_matrix(variant),
-        only_flagged=not standardize,
     )
 
 
@@ -93,7 +91,9 @@ def test_sensing(variant, method):
     def is_right(run):
         return off(run.x.left @ run.x.right.T if isinstance(run.x, fr.Factors) else run.x @ run.x.T, truth) < 0.05
 
-    check(variant, lambda: method(variant.given(SENSING), y, 1), is_right, only_flagged=True)
+    check(
+        variant, lambda: method(variant.given(SENSING), y, 1), is_right, only_flagged=method is fr.subgm_robust_recovery
+    )
 
 
 def test_convotron(variant):
@@ -103,7 +103,6 @@ def test_convotron(variant):
         variant,
         lambda: fr.convotron(variant.given(ROWS), y, 2),
         lambda run: off(run.x, truth) < 0.05,
-        only_flagged=True,
         causes=f"{CAUSES}|subtract the mean",
     )
 
@@ -115,7 +114,6 @@ def test_blind_deconvolution(variant):
         variant,
         lambda: fr.blind_deconvolution(variant.given(CODES[0]), data, 3),
         lambda found: off_up_to_a_factor(found.signal * variant.scale(4), SIGNAL) < 0.05,
-        only_flagged=variant.shift(4).any(),
     )
 
 
@@ -135,12 +133,11 @@ def test_neumann_networks(variant):
         variant,
         lambda: fr.neumann_networks(op, y, variant.given(SAMPLES), steps=100),
         lambda restore: off(variant.restore(restore(y[usual])), SAMPLES[usual]) < 0.3,
-        only_flagged=np.ptp(variant.scale(4)) > 10,
     )
 
 
 def test_learned_proximal_networks(variant):
-    """The noise is the same in all entries, so that it is right if it denoises each, or if the units are named."""
+    """It is right if it denoises each entry, at the noise that it has chosen."""
 
     def is_right(denoise):
         clean = variant.values(SAMPLES)[:50]
@@ -150,7 +147,7 @@ def test_learned_proximal_networks(variant):
     def call():
         return fr.learned_proximal_networks(variant.given(SAMPLES), hidden=16, gammas=(), steps=600, batch_size=32)
 
-    check(variant, call, is_right, only_flagged=True)
+    check(variant, call, is_right)
 
 
 def test_nonconvex_demixing(variant):

@@ -75,7 +75,7 @@ def test_monge_gap(variant):
         return np.all(np.median(np.abs(found - (1.5 * CLOUD + 1)), axis=0) < 0.25)
 
     options = {"fit": "energy", "width": 8, "hidden": 1, "batch_size": 32, "steps": 200, "learning_rate": 0.02}
-    check(variant, lambda: transport.monge_gap(variant.given(CLOUD), moved, **options), is_right, only_flagged=True)
+    check(variant, lambda: transport.monge_gap(variant.given(CLOUD), moved, **options), is_right)
 
 
 def test_expert_router(variant):

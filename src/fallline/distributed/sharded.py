@@ -19,7 +19,7 @@ from jaxtyping import Array, Float, Int, PyTree
 from ..core import model_state, trees
 from ..core.calls import COST
 from ..core.errors import InputError, check_count, check_finite_number, check_flag
-from ..core.inputs import as_arrays, as_floats
+from ..core.inputs import as_arrays, as_floats, as_unrounded_arrays
 from ..core.problem import Problem
 from .workers import Workers
 
@@ -259,7 +259,7 @@ def shard(data: PyTree, workers: int, *, by: Any = None) -> PyTree:
     **Raises:** `InputError` for fewer examples than workers, and arrays that do not have the same number of examples.
     """
     check_count("workers", workers, 1)
-    leaves = jax.tree.leaves(data)
+    leaves = jax.tree.leaves(data := as_unrounded_arrays(data))
     lengths = {np.shape(a)[:1] for a in leaves}
     if len(lengths) != 1 or () in lengths:
         shapes = ", ".join(dict.fromkeys(trees.describe(a) for a in leaves)) or "a pytree without leaves"

@@ -53,7 +53,7 @@ from scipy.spatial.distance import cdist
 
 from ..core import trees
 from ..core.errors import InputError, check_choice, check_flag, check_positive, in_one_line
-from ..core.inputs import as_floats
+from ..core.inputs import as_float64, as_floats
 from ..core.memory import check_allocation
 from ..core.options import WatchOptions
 from ..core.result import Result
@@ -80,6 +80,7 @@ __all__ = [
     "gaussian_critic_distance", "smoothed_critic_distance",
 ]  # fmt: skip
 
+_BLURRED = 1e-3  # the largest rounding error of a mean, relative to the spread of the laws
 _BATCH, _RATE, _STEPS, _STARTS = 512, 0.05, 400, 16
 
 
@@ -272,6 +273,7 @@ def gaussian_critic_distance(means: Any, covariances: Any, radius: float, *, key
 
     **Raises:** `InputError` for other shapes, a singular covariance, and a radius that is too small.
     """
+    exact = as_float64("means", means, "an array of shape (2, d)", ndim=2)
     means = np.asarray(as_floats("means", means, "an array of shape (2, d)", ndim=2))
     if len(means) != 2:
         raise InputError("means", trees.describe(means), "an array of shape (2, d)")
@@ -280,9 +282,13 @@ def gaussian_critic_distance(means: Any, covariances: Any, radius: float, *, key
     covariances = np.asarray(as_floats("covariances", covariances, expected), means.dtype)
     if covariances.shape != (2, d, d) or np.max(np.abs(covariances - covariances.mT)) > 1e-5 * np.max(covariances):
         raise InputError("covariances", trees.describe(covariances), expected)
-    variances = np.linalg.eigvalsh(covariances)
-    if np.any(variances[:, 0] <= d * np.finfo(means.dtype).eps * variances[:, -1]):
+    variances, eps = np.linalg.eigvalsh(covariances.astype(np.float64)), float(np.finfo(means.dtype).eps)
+    deviations = np.sqrt(np.maximum(np.einsum("kii->ki", covariances, dtype=np.float64), 1e-300))
+    correlated = np.linalg.eigvalsh(covariances / deviations[:, :, None] / deviations[:, None])
+    if np.any(correlated[:, 0] <= d * eps * np.abs(correlated[:, -1])):
         raise InputError("covariances", f"a matrix with the eigenvalue {variances.min():.3g}", expected)
+    if eps * np.abs(exact).max() > _BLURRED * max(deviations.max(), np.linalg.norm(exact[0] - exact[1])):
+        raise InputError("means", "points whose distance from the origin hides how the laws differ", "centered ones")
     check_positive("radius", radius)
     if radius * (1 + 1e-6) < (longest := np.linalg.norm(means, axis=1).max()):
         raise InputError("radius", radius, f"at least the length of both means, {longest:.6g}")

@@ -166,7 +166,9 @@ class VariationalFit(Result):
         if self._gain is None:
             return tuple(last_quarter(self.run)[1:]) if self.run.steps else ("no step was taken",)
         advice = "use the default solver, or center and scale the data"
-        return (f"not at an optimum: one more step gains {gain:.3g}; {advice}",) if (gain := self._gain()) else ()
+        if (gain := self._gain()) == math.inf:
+            return ("not at an optimum: the derivatives are not finite there; center and scale the data",)
+        return (f"not at an optimum: one more step gains {gain:.3g}; {advice}",) if gain else ()
 
     @property
     def quality(self) -> Quality:

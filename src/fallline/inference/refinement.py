@@ -50,10 +50,15 @@ class Refinement:
         return 0.5 + 0.05 * self._flat.size
 
     def propose(self) -> tuple[np.ndarray, float]:
-        """A better point and a lower confidence bound of its gain; the current point and 0 if none was found."""
+        """A better point and a lower confidence bound of its gain; the current point and 0 if none was found.
+
+        The gain is infinite where the derivatives are not finite, so that nothing can be said.
+        """
         with np.errstate(all="ignore"):
             direction, noise = self._direction(), self._noise(_CALLS)
             before = self._values(self._flat, noise)
+            if not np.isfinite(before).all():
+                return self._flat, np.inf
 
             def trial(length: float) -> tuple[np.ndarray, float]:
                 point = (self._flat + length * direction).astype(self._flat.dtype)
@@ -73,12 +78,12 @@ class Refinement:
     def finish(self, most: int, progress: bool | str) -> float:
         """Up to `most` steps if the first gains more than `tolerance`. Returns what a further one would gain."""
         point, gain = self.propose()
-        if gain <= self.tolerance:
+        if not self.tolerance < gain < np.inf:
             return gain
         bar, failures = Bar("Newton", most, progress), 0
         try:
             with interruptible() as interrupted:
-                while failures < _PATIENCE and self.steps < most and not interrupted():
+                while failures < _PATIENCE and gain < np.inf and self.steps < most and not interrupted():
                     self._flat, self.steps = point, self.steps + 1
                     point, gain = self.propose()
                     failures = failures + 1 if gain < _SMALL_GAIN else 0
@@ -109,7 +114,10 @@ class Refinement:
         return (ahead - behind) / (2 * step)
 
     def _values(self, point: np.ndarray, noise: range) -> np.ndarray:
-        return np.concatenate([self._ask(point, np.zeros(point.size), n)[0] for n in noise])
+        """Estimates of the loss; NaN where its derivatives are not finite, since no step could leave such a point."""
+        found = [self._ask(point, np.zeros(point.size), n) for n in noise]
+        is_finite = all(np.isfinite(a).all() for arrays in found for a in arrays)
+        return np.concatenate([arrays[0] for arrays in found]) + (0 if is_finite else np.nan)
 
     def _noise(self, count: int) -> range:
         self._drawn += count

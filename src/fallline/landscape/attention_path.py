@@ -21,10 +21,11 @@ import numpy as np
 from jaxtyping import Array, Float
 
 from ..core import trees
-from ..core.errors import InputError, check_choice, check_positive, guard
+from ..core.errors import InputError, check_choice, check_flag, check_positive, guard
 from ..core.result import Quality, Result
 from ..core.status import Ending, Status
 from ..parts.endings import ended
+from ..parts.scaling import column_scales, warn_if_unscaled
 from .attention_inputs import read_samples
 
 __all__ = ["AttentionPath", "attention_loss", "attention_path"]
@@ -93,6 +94,8 @@ def attention_path(
     head: Array | Callable[[Array], Array],
     radii: Sequence[float] | None = None,
     norm: str = "frobenius",
+    *,
+    standardize: bool = False,
 ) -> AttentionPath:
     """Minimize `attention_loss` over W of norm at most R, for growing R, each from the solution before.
 
@@ -103,6 +106,8 @@ def attention_path(
     - `tokens`, `queries`, `labels`, `head`: as for `attention_loss`; labels may also be 1 and 0.
     - `radii`: by default 1, 2, 4, … 64, where tokens and queries of norm 1 on average are the unit.
     - `norm`: "frobenius" or "nuclear".
+    - `standardize`: whether norms and default radii are those for standardized tokens. The weights are in the units
+      of `tokens` either way. Without it there is a warning where those decide the answer.
 
     **Raises:** `InputError` for data of another kind.
     """
@@ -119,8 +124,15 @@ def attention_path(
         raise InputError(
             "labels", trees.describe(labels), f"an array of shape {shape} with entries 1 and −1, or 1 and 0"
         )
+    check_flag("standardize", standardize)
+    rows, units, warnings = x.reshape(-1, x.shape[2]), np.ones((x.shape[2], 1)), ()
+    if standardize:  # attention does not change when all tokens move
+        scales = column_scales(rows)
+        rows, units = scales.standardize(rows), scales.scale[:, None]
+    else:
+        warnings = warn_if_unscaled("tokens", rows, origin_matters=radii is None)
     if radii is None:
-        sizes = np.mean(np.linalg.norm(x, axis=2)) * np.mean(np.linalg.norm(z, axis=1))
+        sizes = np.mean(np.linalg.norm(rows, axis=1)) * np.mean(np.linalg.norm(z, axis=1))
         radii = (2.0 ** np.arange(7) / sizes).tolist()
     sizes = [] if isinstance(radii, str) or not np.iterable(radii) else list(radii)
     if not sizes:
@@ -133,10 +145,9 @@ def attention_path(
         start = jnp.zeros((x.shape[2], z.shape[1]))
         guard("head", "a function", lambda: jax.eval_shape(lambda W: attention_loss(W, *data), start))
         ordered = np.sort(np.asarray(sizes, float))
-        *found, steps = map(np.asarray, _follow(data, start, jnp.asarray(ordered), norm == "nuclear"))
-        return AttentionPath(
-            ordered, found[0], found[1], found[2], float(attention_loss(start, *data)), int(steps.sum())
-        )
+        *found, steps = map(np.asarray, _follow(data, start, units, jnp.asarray(ordered), norm == "nuclear"))
+        baseline = float(attention_loss(start, *data))
+        return AttentionPath(ordered, found[0] / units, found[1], found[2], baseline, int(steps.sum()), warnings)
 
 
 def _vector(head: Any, d: int) -> Float[np.ndarray, " d"]:
@@ -150,9 +161,9 @@ def _vector(head: Any, d: int) -> Float[np.ndarray, " d"]:
 
 
 @eqx.filter_jit
-def _follow(data: Any, start: Array, radii: Float[Array, " r"], nuclear: bool) -> tuple[Array, ...]:
+def _follow(data: Any, start: Array, units: Any, radii: Float[Array, " r"], nuclear: bool) -> tuple[Array, ...]:
     def loss(W: Array) -> Array:
-        return attention_loss(W, *data)
+        return attention_loss(W / units, *data)
 
     def corner(gradient: Array, radius: Array) -> Array:
         """The point of the ball with the least inner product with the gradient."""

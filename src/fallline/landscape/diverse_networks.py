@@ -39,12 +39,14 @@ import numpy as np
 import optax
 from jaxtyping import Array, Float, PyTree
 
-from ..core.errors import InputError, check_count, check_nonnegative, is_traced
+from ..core.errors import InputError, check_count, check_nonnegative, is_traced, warn
 from ..core.inputs import as_float64, as_floats
 from .arc_cosine import arc_cosine_kernel
 from .linearized import as_targets, linearize
 
 __all__ = ["Diversity", "discrepancy", "diversify", "diversity", "kernel_limit"]
+
+_RESOLVED, _FAR = 1e-6, 1e4  # of the largest eigenvalue; standard deviations from the origin
 
 _ANGLES = 4096  # at which the expectation is summed
 _NUDGE = 1e-2  # an angle
@@ -127,7 +129,11 @@ def kernel_limit(inputs: Float[Any, "m d"]) -> float:
     x = as_float64("inputs", inputs, "an array with one row for each example", ndim=2)
     with jax.enable_x64(True):
         kernel = np.asarray(arc_cosine_kernel(jnp.asarray(x), jnp.asarray(x), 0))
-    return max(float(np.linalg.eigvalsh(kernel * (x @ x.T))[0]), 0.0)
+    values = np.linalg.eigvalsh(kernel * (x @ x.T))
+    # Between nearly parallel rows the angle has only half of the digits.
+    if values[0] < _RESOLVED * values[-1] and np.max(np.abs(x.mean(axis=0))) > _FAR * np.max(x.std(axis=0)) > 0:
+        warn("inputs: they are so far from the origin that the result is lost in rounding; center them")
+    return max(float(values[0]), 0.0)
 
 
 # ---- the discrepancy of the units ----------------------------------------------------------------------

@@ -48,7 +48,7 @@ from jaxtyping import Array, Float, PyTree
 
 from ..core import trees
 from ..core.errors import InputError, check_count, check_flag, check_positive, guard, is_traced, warn
-from ..core.inputs import as_floats
+from ..core.inputs import as_arrays, as_floats
 from ..core.setup import check_key
 from ..core.tracing.example_gradients import example_gradients
 from ..parts.curvature import Estimate, hutchinson, lanczos_quadrature, per_example_squared_norms
@@ -180,6 +180,7 @@ def dynamical_stability(
     """
     check_flag("replacement", replacement)
     check_positive("step_size", step_size)
+    inputs, targets = as_arrays(inputs), as_arrays(targets)
     n = _checked(predict, params, inputs, targets)
     if batch_size is not None:
         check_count("batch_size", batch_size, 1)

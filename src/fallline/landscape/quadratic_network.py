@@ -40,7 +40,7 @@ from ..core.result import Quality, Result
 from ..core.setup import check_key
 from ..core.status import Status
 from ..core.stopping import gradient_norm
-from ..parts.scaling import warn_if_unscaled
+from ..parts.scaling import unscaled, warn_if_unscaled
 
 __all__ = ["QuadraticFit", "QuadraticNetwork", "quadratic_network"]
 
@@ -165,7 +165,7 @@ def quadratic_network(
     loss: Loss = squared,
     steps: int = 5000,
     key: Array | int = 0,
-    standardize: bool = False,
+    standardize: bool | None = None,
 ) -> QuadraticFit:
     """Train a network with squares to the global optimum, and say how far from it the result can be.
 
@@ -175,8 +175,8 @@ def quadratic_network(
     - `weight_decay`: λ; by default a hundredth of the least λ for which all weights vanish.
     - `steps`: the maximum number of steps of L-BFGS; `key`: of the initial point.
     - `standardize`: whether the decay is that of the weights of whitened inputs, with the identity as their second
-      moment. Without it there is a warning where units or means decide the answer.
-      The weights are in the units of `X` either way.
+      moment. By default it is, if no `weight_decay` is given and units or means would set it. Otherwise there is a
+      warning where they decide the answer. The weights are in the units of `X` either way.
 
     **Raises:** `InputError` for data and numbers that cannot be used.
     """
@@ -185,6 +185,8 @@ def quadratic_network(
     units = min(math.ceil(math.sqrt(2 * n)), d) if units is None else units
     check_count("units", units, 1)
     check_count("steps", steps, 1)
+    if standardize is None:
+        standardize = weight_decay is None and bool(unscaled(X) or _is_dominated(problem.inputs))
     check_flag("standardize", standardize)
     # Entries of size 1, whatever the units of X: the weights are mapped back in the end.
     inputs = as_float64("X", X, "a real array of shape (n, d), an example a row")
@@ -224,12 +226,17 @@ def _whitening(inputs: Float[np.ndarray, "n d"]) -> Float[np.ndarray, "d d"]:
     return right[seen].T / singular[seen] @ right[seen] / sizes[:, None]
 
 
+def _is_dominated(inputs: Any) -> bool:
+    """Whether one direction, such as that of a mean, is far larger than all others."""
+    singular = np.linalg.svd(np.asarray(inputs, float), compute_uv=False)
+    return len(singular) > 1 and bool(singular[0] > _DOMINANT * singular[1])
+
+
 def _doubt_of_decay(problem: QuadraticNetwork, weights: Float[Array, "units d"]) -> str:
     """Why the default decay may hide what the targets vary by, or ""."""
     guesses = predict(weights, problem.inputs), jnp.full_like(problem.targets, np.mean(problem.targets))
     own, trivial = (float(jnp.mean(problem.loss(guess, problem.targets))) for guess in guesses)
-    singular = np.linalg.svd(np.asarray(problem.inputs, float), compute_uv=False)
-    if len(singular) > 1 and singular[0] > _DOMINANT * singular[1] and own > _UNEXPLAINED * trivial:
+    if _is_dominated(problem.inputs) and own > _UNEXPLAINED * trivial:
         return "X: a mean or an outlier sets the default decay, which hides the rest; pass standardize=True"
     if own > trivial > 0 and np.mean(problem.targets) > _DOMINANT * np.std(problem.targets):
         return "y: its mean sets the scale of the default decay, and the fit is worse than it; lower `weight_decay`"

@@ -24,6 +24,7 @@ from ..core import trees
 from ..core.errors import InputError, check_nonnegative, in_one_line
 from ..core.inputs import as_floats
 from ..parts.attack import worst_inputs
+from ..parts.scaling import column_scales
 from .computational_robustness import RobustTask
 
 __all__ = ["RobustChoice", "RobustnessReport", "robustness_report", "select_robust"]
@@ -136,7 +137,7 @@ def select_robust(candidates: Sequence[Callable[[Any], Any]], data: Any, eps: An
         raise InputError("candidates", trees.describe(candidates), "a list of at least one model")
     x, y = _examples("data", data)
     if eps is None:
-        spread = float(jnp.sqrt(jnp.sum(jnp.var(x, axis=0))))
+        spread = float(np.linalg.norm((scales := column_scales(x)).scale[~scales.constant]))
         radii = spread / 2.0 ** np.arange(_RADII, 0, -1)
     else:
         expected = "a radius of at least 0, or several"

@@ -26,6 +26,7 @@ from ..core.compiling import QuickProgram
 from ..core.problem import FiniteSum
 from ..core.result import Quality, Result
 from ..core.status import Ending, Status
+from ..parts.column_causes import causes_in
 from ..parts.endings import ended
 from ..parts.mirror import Euclidean
 from .learner import Learner, Set, as_set
@@ -37,6 +38,7 @@ _FEW = 5000  # rounds that take less time than compiling them to fast code
 _SEARCH, _CLOSE = 2000, 1e-3  # steps for the best fixed point; its gap, in units of the regret and of its loss
 _EXACT = 0.01  # the same gap, up to which the point is called exact
 _NEWTON, _SMALL = 10, 500  # Newton's steps, and the most coordinates for them
+_ADVICE = "center and scale the data, or take a smaller set"
 _LEARNED = 0.25  # the share of the first point's excess loss that a success may have left in the later half
 
 
@@ -55,6 +57,7 @@ class Played(Result):
     - `skipped`: the number of rounds whose loss or gradient was not finite, from which nothing was learned.
     - `state`: after the last round, to resume from: `learner.play(state)` is the next point.
     - `is_exact`: whether `best` is known to have the least loss, to 1% of that and of the regret.
+    - `causes`: where it is no success, what in the columns of the data may be the reason.
     """
 
     points: PyTree
@@ -67,6 +70,7 @@ class Played(Result):
     skipped: int
     state: Any
     is_exact: bool = True
+    causes: tuple[str, ...] = ()
 
     @property
     def x(self) -> PyTree:
@@ -86,7 +90,7 @@ class Played(Result):
     def warnings(self) -> tuple[str, ...]:
         doubts = {
             "the best fixed point is not exact: another may have lower losses": not self.is_exact,
-            "much is left to learn; center and scale the data, or take a smaller set": not self.success,
+            "; ".join(["much is left to learn", *self.causes, _ADVICE]): not self.success,
         }
         return tuple(words for words, applies in doubts.items() if applies)
 
@@ -157,7 +161,12 @@ def play_stream(loss: Callable[..., Any], x0: PyTree, data: PyTree, learner: Lea
     at_most = regret + gap if counted.all() else math.inf
     is_exact = is_stationary or gap <= _EXACT * min(abs(regret), abs(float(np.sum(there[counted]))))
     is_exact = is_exact and not np.sum((there - start)[counted]) > _EXACT * abs(np.sum(there[counted]))
-    return Played(points, losses, found.best, there, start, regret, at_most, int(state.rounds.skipped), state, is_exact)
+    skipped = int(state.rounds.skipped)
+    played = Played(points, losses, found.best, there, start, regret, at_most, skipped, state, is_exact)
+    if played.success:
+        return played
+    causes = causes_in([data], inputs.as_unrounded_arrays, trees.real_dtype(x))
+    return dataclasses.replace(played, causes=(*causes.lasting, *causes.of_units))
 
 
 def _play(problem: Any, learner: Learner, x: PyTree) -> tuple[Any, PyTree, Float[Array, " rounds"]]:

@@ -10,7 +10,7 @@ import numpy as np
 
 from ..core.errors import first_names, warn
 
-__all__ = ["ColumnScales", "column_names", "column_scales", "warn_if_unscaled"]
+__all__ = ["ColumnScales", "column_names", "column_scales", "unscaled", "warn_if_unscaled"]
 
 _WINSORIZED = 5.0  # values count up to so many robust standard deviations from the median
 _NORMAL_MAD = 1.4826  # the standard deviation of a normal distribution, in median absolute deviations
@@ -66,6 +66,15 @@ def warn_if_unscaled(argument: str, table: Any, *, origin_matters: bool = False)
 
     **Returns:** the warnings that were given, for the result's `warnings`.
     """
+    causes = unscaled(table, origin_matters=origin_matters)
+    said = tuple(f"{argument}: {cause}, which decides the answer; pass standardize=True" for cause in causes)
+    for message in said:
+        warn(message)
+    return said
+
+
+def unscaled(table: Any, *, origin_matters: bool = False) -> tuple[str, ...]:
+    """Clauses that name the columns which others hide, and with `origin_matters` those that lie far from 0."""
     rows = np.asarray(table, np.float64)
     scales = column_scales(rows.reshape(len(rows), -1))
     names, varying = column_names(table, scales.scale.size), ~scales.constant
@@ -75,10 +84,7 @@ def warn_if_unscaled(argument: str, table: Any, *, origin_matters: bool = False)
         causes.append(f"in these units {largest} varies far more than {_listed(names, small)}")
     if origin_matters and (far := varying & (np.abs(scales.center) > _UNEVEN * scales.scale)).any():
         causes.append(f"in these units the origin is far from the values of {_listed(names, far)}")
-    said = tuple(f"{argument}: {cause}, which decides the answer; pass standardize=True" for cause in causes)
-    for message in said:
-        warn(message)
-    return said
+    return tuple(causes)
 
 
 def _listed(names: Sequence[str], chosen: np.ndarray) -> str:

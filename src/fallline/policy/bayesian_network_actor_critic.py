@@ -111,10 +111,11 @@ class TeamPPO(EpisodeSolver):
             _seen_by_critic(played._replace(observations=state.x.standardized(played.observations))),
         )
 
-        returns = advantages(played.rewards, jnp.zeros_like(played.rewards), problem.discount, 1.0)
+        known = problem.baseline(played)
+        returns = advantages(played.rewards, jnp.zeros_like(played.rewards), problem.discount, 1.0) - known
         units = state.units + (_units(returns, alive) - state.units) / jnp.minimum(state.steps + 1, 10)
         values = alive * (units[0] + units[1] * state.critic(seen)[..., 0])
-        gains = advantages(played.rewards, values, problem.discount, _LAMBDA)
+        gains = advantages(played.rewards, known + values, problem.discount, _LAMBDA)
         samples = (played, seen, _in_units(gains, _units(gains, alive)), _in_units(values + gains, units))
 
         def update(carry: Any, rows: Array) -> tuple[Any, None]:

@@ -239,8 +239,9 @@ def normal_equations(problem: PolicyProblem, episodes: Episodes) -> Array:
 
 
 def _rewards_to_go(problem: PolicyProblem, episodes: Episodes) -> Float[Array, "horizon episodes"]:
-    """Ψ, in which rewards are discounted from the episode's start."""
-    return jax.lax.cumsum(problem.discounts(episodes.rewards.dtype) * episodes.rewards, reverse=True)
+    """Ψ, in which rewards are discounted from the episode's start, less the problem's own baseline."""
+    discounts = problem.discounts(episodes.rewards.dtype)
+    return jax.lax.cumsum(discounts * episodes.rewards, reverse=True) - discounts * problem.baseline(episodes)
 
 
 def _observed(problem: PolicyProblem) -> int:

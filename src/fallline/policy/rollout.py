@@ -86,12 +86,13 @@ class EpisodeProblem(Problem):
     discount: Any
     evaluations: int = eqx.field(static=True)
     rebuild: Callable[[PyTree], Any] | None
+    level: Any
 
     def __init__(self, environment: Any, discount: float, evaluations: int):
         check_fraction("discount", discount)
         check_count("evaluations", evaluations, 1)
         self.environment, self.discount = as_environment(environment), 1.0 * discount
-        self.evaluations, self.rebuild = int(evaluations), None
+        self.evaluations, self.rebuild, self.level = int(evaluations), None, None
         self.check_room_for("evaluations", self.evaluations)
 
     def check_room_for(self, argument: str, count: int) -> None:
@@ -103,6 +104,12 @@ class EpisodeProblem(Problem):
         self.check_policy(rebuild(x))
         problem = copy.copy(self)
         object.__setattr__(problem, "rebuild", rebuild)
+        return problem
+
+    def with_level(self, level: float | None) -> EpisodeProblem:
+        """The same problem, whose solvers take a constant reward of this size for a `baseline`."""
+        problem = copy.copy(self)
+        object.__setattr__(problem, "level", level)
         return problem
 
     def check_policy(self, policy: Any) -> None:
@@ -120,6 +127,12 @@ class EpisodeProblem(Problem):
     def discounts(self, dtype: Any) -> Float[Array, "horizon 1"]:
         """The weight of each step's reward."""
         return jnp.asarray(self.discount, dtype) ** jnp.arange(self.environment.horizon, dtype=dtype)[:, None]
+
+    def baseline(self, episodes: Episodes) -> Any:
+        """What a constant `level` of the rewards earns from each step on, discounted to that step; 0 without one."""
+        if self.level is None:
+            return 0.0
+        return episodes.alive * self.level * jnp.cumsum(self.discounts(episodes.rewards.dtype), axis=0)[::-1]
 
     def judge(self, episodes: Episodes) -> dict[str, Array]:
         """The measures of some episodes."""

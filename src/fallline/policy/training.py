@@ -17,6 +17,7 @@ from ..core.solution import Solution
 from ..core.solver import Solver
 from ..core.status import Ending
 from .rollout import EpisodeProblem
+from .units import reward_level
 
 __all__ = ["Training", "train"]
 
@@ -66,11 +67,11 @@ def train(problem: EpisodeProblem, policy: Callable[[bool], Any], solver: Solver
 
     A checkpoint whose policy takes its observations as they are is continued that way.
     """
-    first = policy(True)
+    first, level = policy(True), reward_level(problem.environment)
     try:
-        solution = loop.run(problem, first, solver, **options)
+        solution = loop.run(problem.with_level(level), first, solver, **options)
     except InputError as error:
-        if error.argument != "checkpoint" or getattr(first, "observation_units", None) is None:
+        if error.argument != "checkpoint" or (level is None and getattr(first, "observation_units", None) is None):
             raise
         solution = loop.run(problem, policy(False), solver, **options)
         warn("checkpoint: its policy does not standardize its observations; a new run would, and may learn faster")

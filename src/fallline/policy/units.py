@@ -1,4 +1,4 @@
-"""The units of an environment's observations, measured in episodes with random actions."""
+"""The units of an environment's observations and rewards, measured in episodes with random actions."""
 
 from __future__ import annotations
 
@@ -17,11 +17,12 @@ from ..parts.scaling import column_scales
 from .environment import Environment
 from .rollout import roll_out
 
-__all__ = ["Units", "observation_units"]
+__all__ = ["Units", "observation_units", "reward_level"]
 
 _EPISODES, _MOST_STEPS = 32, 500
 _NEAR_ONE = (0.1, 10.0)  # how far from their centers the numbers of an observation may reach, to be left as they are
 _NEAR_ZERO = 3.0  # and how far their centers may be from 0
+_HIDING = 10.0  # standard deviations of the rewards, from which on their mean is a baseline
 _MOST_DEVIATIONS = 5.0  # a number that is seldom set, as in a one-hot code, gets a larger scale
 
 
@@ -43,7 +44,7 @@ def observation_units(environment: Environment) -> Units | None:
     if is_traced(environment):
         return None
     with jax.core.eval_context():  # a policy may be made inside `jit` or `vmap`
-        observations, alive = map(np.asarray, _random_episodes(environment))
+        observations, _, alive = map(np.asarray, _random_episodes(environment))
     rows = observations[alive].astype(np.float64)
     rows = rows.reshape(-1, rows.shape[-1]) if environment.agents else rows.reshape(len(rows), -1)
     rows = rows[np.isfinite(rows).all(axis=1)]
@@ -58,8 +59,20 @@ def observation_units(environment: Environment) -> Units | None:
     return Units(tuple(scales.center.tolist()), tuple(scale.tolist()))
 
 
+def reward_level(environment: Environment) -> float | None:
+    """The mean reward where it hides how rewards vary, and is no bonus for survival since no episode ends early."""
+    if is_traced(environment):
+        return None
+    with jax.core.eval_context():
+        _, rewards, alive = map(np.asarray, _random_episodes(environment))
+    if not (alive.all() and np.isfinite(rewards).all()):
+        return None
+    mean, spread = float(rewards.mean(dtype=np.float64)), float(rewards.std(dtype=np.float64))
+    return mean if abs(mean) > _HIDING * spread > 0 else None
+
+
 @eqx.filter_jit
-def _random_episodes(environment: Environment) -> tuple[Array, Array]:
+def _random_episodes(environment: Environment) -> tuple[Array, Array, Array]:
     own, world = jax.random.split(jax.random.key(0))
     shape = (min(environment.horizon, _MOST_STEPS), _EPISODES, *environment.action_like(float).shape)
 
@@ -71,4 +84,4 @@ def _random_episodes(environment: Environment) -> tuple[Array, Array]:
 
     choices = (environment.actions,) if environment.is_discrete else ()
     played = roll_out(environment, act, 0.5 * jax.random.normal(own, (*shape, *choices)), world)
-    return played.observations, played.alive
+    return played.observations, played.rewards, played.alive

@@ -62,6 +62,7 @@ __all__ = ["OneFilter", "convotron", "filter_from_moments", "patch_indices"]
 _SINGULAR = 8  # machine epsilons: a smaller singular value of the patches' sums, in even units, counts as 0
 _SKEWED = 6.0  # standard errors by which a mean may be off 0 before a warning, with more inputs than these
 _FEW = 30
+_CONDITION = 100.0  # of P, from which on the default steps are preconditioned
 
 
 def patch_indices(shape: Sequence[int], filter_shape: Sequence[int], stride: int = 1) -> Int[np.ndarray, "k r"]:
@@ -105,6 +106,7 @@ class OneFilter(EmpiricalRisk):
     filter_shape: tuple[int, ...] = eqx.field(static=True, default=())
     leak: Any = 0.0
     largest: Any = 1.0
+    root: Any = None
 
     def __init__(
         self,
@@ -154,6 +156,8 @@ class OneFilter(EmpiricalRisk):
         super().__init__((cut, sums, targets), batch_size, lower_bound=0.0)
         # As arrays, so that other numbers compile nothing.
         self.leak, self.largest = (np.asarray(a, trees.real_dtype(sums)) for a in (leak, largest))
+        is_uneven = np.linalg.cond(triangle) ** 2 > _CONDITION
+        self.root = (np.linalg.inv(triangle) * math.sqrt(n)).astype(self.leak.dtype) if is_uneven else None
 
     def predict(self, x: Float[Array, ...], patches: Float[Array, "n k r"]) -> Float[Array, " n"]:
         """f_w of inputs that are cut into patches: `X.reshape(len(X), -1)[:, problem.places]`."""
@@ -192,12 +196,16 @@ class ConvotronState(State):
 
 
 class Convotron(Solver):
-    """See the module's docstring. `step_size` is in units of 2k/((1 + α) λ_max(P))."""
+    """See the module's docstring. `step_size` is in units of 2k/((1 + α) λ_max(P)).
+
+    If it `preconditions`, steps are multiplied by λ_max(P) P⁻¹/2, from the problem's `root` of P⁻¹.
+    """
 
     needs: ClassVar[frozenset[str]] = frozenset({"pull"})
 
     step_size: Any
     tolerance: Any
+    preconditions: bool = eqx.field(static=True, default=False)
 
     def stopping(self) -> StoppingRule | None:
         return None  # `done`: the last step was small
@@ -209,18 +217,25 @@ class Convotron(Solver):
         return ConvotronState(x, GRADIENT, pull, value=value, done=jnp.bool_(False))
 
     def step(self, problem: Any, state: ConvotronState, *, key: Array | None) -> ConvotronState:
-        eta = self.step_size * 2 * len(problem.places) / ((1 + problem.leak) * problem.largest)
+        eta = self.step_size * 2 * len(problem.places) / (1 + problem.leak)
+
+        def scaled(pull: Array) -> Array:
+            if not self.preconditions:
+                return eta / problem.largest * pull
+            whitened = jnp.matmul(pull.ravel(), problem.root, precision="highest")
+            return eta / 2 * jnp.matmul(problem.root, whitened, precision="highest").reshape(pull.shape)
+
         if problem.random:
             loss, pull = problem.pull(state.x, problem.sample(key))
-            return ConvotronState(_moved(state.x, eta, pull), state.calls + MINIBATCH, None, batch_value=loss)
-        x = _moved(state.x, eta, state.pull)
+            return ConvotronState(_moved(state.x, scaled(pull)), state.calls + MINIBATCH, None, batch_value=loss)
+        x = _moved(state.x, scaled(state.pull))
         value, pull = problem.pull(x, problem.data)
         small = jnp.maximum(self.tolerance, jnp.finfo(x.dtype).eps) * trees.norm(x)
-        return ConvotronState(x, state.calls + GRADIENT, pull, value=value, done=trees.norm(eta * pull) <= small)
+        return ConvotronState(x, state.calls + GRADIENT, pull, value=value, done=trees.norm(scaled(pull)) <= small)
 
 
-def _moved(x: Float[Array, ...], eta: Any, pull: Any) -> Float[Array, ...]:
-    return (x - eta * pull).astype(x.dtype)
+def _moved(x: Float[Array, ...], step: Any) -> Float[Array, ...]:
+    return (x - step).astype(x.dtype)
 
 
 def filter_from_moments(problem: OneFilter) -> Float[np.ndarray, ...]:
@@ -254,7 +269,8 @@ def convotron(
 
     **Arguments:**
     - `X`, `y`, `filter_shape`, `stride`, `patches`, `first_alone`, `leak`, `batch_size`: see `OneFilter`.
-    - `step_size`: a fraction of 2k/((1 + α) λ_max(P)): 1 by default, 0.1 with minibatches.
+    - `step_size`: a fraction of 2k/((1 + α) λ_max(P)): 1 by default, 0.1 with minibatches. For an ill-conditioned P
+      the default steps have P⁻¹/2 in place of 1/λ_max(P), and the same fixed point.
     - `noise`: the largest relative misfit, ‖f(X) − y‖ / ‖y‖, with which a run counts as converged; see `recover`.
     - `steps`: the step limit; `key`: for minibatches.
 
@@ -278,11 +294,12 @@ def convotron(
     problem = OneFilter(
         X, y, filter_shape, stride=stride, patches=patches, first_alone=first_alone, leak=leak, batch_size=batch_size
     )
+    preconditions = step_size is None and problem.root is not None
     if step_size is None:
         step_size = 1.0 if batch_size is None else 0.1
     check_positive("step_size", step_size)
     check_positive("noise", noise)
-    solver: Solver = Convotron(step_size, 1e-12)
+    solver: Solver = Convotron(step_size, 1e-12, preconditions)
     start = jnp.zeros(problem.filter_shape, jnp.result_type(problem.data[0]))
     run = loop.run(problem, start, solver if batch_size is None else Averaged(solver), steps=steps, key=key)
     return judged(problem, run, noise)

@@ -17,7 +17,15 @@ from scipy.linalg import solve_triangular
 from ..core.errors import is_traced, warn
 from .operators import Dense, Operator
 
-__all__ = ["even_columns", "warn_if_uneven", "with_even_columns", "with_small_mean"]
+__all__ = [
+    "even_columns",
+    "even_sides",
+    "share_of_mean",
+    "warn_if_uneven",
+    "with_even_columns",
+    "with_share_of_mean",
+    "with_small_mean",
+]
 
 _UNEVEN = 4.0  # the largest ratio of two columns' norms
 _STEEPER = 2.0  # the largest eigenvalue of AᴴA may be so many times that of a random matrix
@@ -61,15 +69,41 @@ def with_small_mean(op: Operator, y: Any) -> tuple[Operator, Any]:
     if not isinstance(op, Dense) or op.is_complex or is_traced((op, y)) or np.shape(y) != op.out_shape:
         return op, y
     rows = np.asarray(op.rows)
-    mean, squares = rows.mean(axis=0, dtype=np.float64), np.einsum("mn,mn->", rows, rows, dtype=np.float64)
-    if len(rows) ** 2 * (mean @ mean) <= _UNEVEN**2 * squares or not rows.any(axis=1).all():
+    if not rows.any(axis=1).all() or (share := share_of_mean(rows, 0, _UNEVEN**2)) == 1:
         return op, y
-    centered, data = rows - mean, np.asarray(y, np.float64)
-    share = float(np.linalg.norm(centered) / np.linalg.norm(mean)) / len(rows)
-    if share == 0:
-        return op, y
-    data = data - data.mean() + share * data.mean()
-    return Dense((centered + share * mean).astype(rows.dtype), op.signal), data.astype(y.dtype)
+    return Dense(with_share_of_mean(rows, 0, share), op.signal), with_share_of_mean(np.asarray(y), 0, share)
+
+
+def share_of_mean(rows: np.ndarray, axis: int, most: float) -> float:
+    """The factor that makes the mean along an axis as small as that of random numbers; 1 unless it is `most` times as
+    large in its squares.
+    """
+    count, mean = rows.shape[axis], rows.mean(axis=axis, dtype=np.float64)
+    of_mean, squares = float(np.sum(mean**2)), float(np.einsum("i,i->", rows.ravel(), rows.ravel(), dtype=np.float64))
+    if count**2 * of_mean <= most * squares:
+        return 1.0
+    return float(np.linalg.norm(rows - np.expand_dims(mean, axis))) / math.sqrt(of_mean) / count or 1.0
+
+
+def with_share_of_mean(rows: np.ndarray, axis: int, share: float) -> np.ndarray:
+    """The array with its mean along an axis multiplied by `share`."""
+    return (rows - (1 - share) * rows.mean(axis=axis, dtype=np.float64, keepdims=True)).astype(rows.dtype)
+
+
+def even_sides(op: Operator) -> tuple[Operator, tuple[np.ndarray, np.ndarray] | None]:
+    """Measurements of the matrix diag(a) X diag(b), which has the rank of X, in which all rows and columns count alike.
+
+    **Returns:** those with a and b; or `op` and None, where they are even enough.
+    """
+    if not isinstance(op, Dense) or op.is_complex or is_traced(op) or len(op.shape) != 2:
+        return op, None
+    rows = np.asarray(op.rows)
+    squares = np.einsum("mn,mn->n", rows, rows, dtype=np.float64).reshape(op.shape)
+    a = np.sqrt(squares.mean(axis=1))
+    b = np.sqrt(np.mean(squares / np.where(a > 0, a, 1)[:, None] ** 2, axis=0))
+    if not (a.min() > 0 and b.min() > 0 and a.max() * b.max() > _UNEVEN * a.min() * b.min()):
+        return op, None
+    return Dense((rows / np.outer(a, b).ravel()).astype(rows.dtype), op.signal), (a, b)
 
 
 def warn_if_uneven(op: Operator) -> tuple[str, ...]:

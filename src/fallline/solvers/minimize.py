@@ -32,6 +32,7 @@ from .default_solver import STEPS, DefaultSolver
 from .host_loop import RunOptions
 from .multistart import flat_starts, multistart
 from .preparation import Statement, hosted
+from .review import reviewed
 
 __all__ = ["minimize"]
 
@@ -129,9 +130,10 @@ def minimize(
         prepared = prepare_problem(problem, x0, args=args, has_aux=has_aux, constraints=constraints, needs=solver.needs)
         if constraints is not None and isinstance(prepared.problem, Constrained) and "constraint" not in solver.needs:
             raise InputError("solver", solver.name, "None with constraints, or a solver that asks for them")
-        limit = STEPS if steps is None else steps
-        found = loop.run(prepared, prepared.x, solver, steps=limit, checkpoint=checkpoint, throw=throw, **vars(options))
-        return _timed(found, clock)
+        limit, early = STEPS if steps is None else steps, throw and is_transformed()
+        found = loop.run(prepared, prepared.x, solver, steps=limit, checkpoint=checkpoint, throw=early, **vars(options))
+        found = _timed(reviewed(found, prepared, args, has_own_rule=isinstance(stop, str)), clock)
+        return found.raise_for_status() if throw and not early else found
     if starts is not None and checkpoint is not None:
         raise InputError("checkpoint", checkpoint, "None with several starts")
 

@@ -59,7 +59,7 @@ from ..core.setup import check_key
 from ..core.status import Ending
 from ..parts.adam import decaying_adam
 from ..parts.nets import Perceptron
-from ..parts.scaling import column_scales, warn_if_unscaled
+from ..parts.scaling import column_scales, unscaled, warn_if_unscaled
 from .cost import costs
 from .map_fitting import FITS, MapFitting, entropic_gap
 from .monge_map import Frame, MongeMap, Pair, between, check_points, power_of
@@ -199,7 +199,7 @@ def monge_gap(
     network = _network(rng, x, int(width), int(hidden), form != "free")
     size = min(int(batch_size), len(x), len(y))
     few = min(len(x), len(y), _JUDGED)
-    unit = np.mean(jax.vmap(function)(x[:few], y[:few])) if power == 0 else max(frame.spreads) ** power
+    unit = np.mean(jax.vmap(function)(x[:few], y[:few])) if power == 0 else max(map(np.max, frame.spreads)) ** power
     if not (unit > 0 and np.isfinite(unit)):
         raise InputError("cost", f"a function whose mean is {unit:g}", "one whose mean is above 0")
     strength, unit, epsilon, steps = float(strength), float(unit), float(epsilon), int(steps)
@@ -248,6 +248,11 @@ def _frame(x: np.ndarray, y: np.ndarray, power: float, form: str, on_sphere: boo
     if on_sphere:
         source, target, narrow, wide = np.zeros_like(source), np.zeros_like(target), 1.0, 1.0
     spreads = narrow, wide if wide > 0 else narrow
+    if not on_sphere and unscaled(both := np.concatenate([x - source, y - target])):
+        # The network and the fit see each coordinate in its own unit; the cost keeps those that were given.
+        scales = column_scales(both)
+        own = np.where(scales.constant, 1, scales.scale / np.sqrt(np.mean(scales.scale[~scales.constant] ** 2)))
+        spreads = tuple((spread * own).astype(x.dtype) for spread in spreads)
     return Frame(jnp.asarray(source), jnp.asarray(target), spreads, power, form, on_sphere)
 
 

@@ -93,6 +93,7 @@ class Frame(eqx.Module):
     | "structured"   | x − ∇h*(F(x)), for the cost h(x − y) = ‖x − y‖^p |
 
     With F = 0 the last two move the whole cloud by the difference of the means. On the sphere T(x) gets length 1.
+    The `spreads` of both clouds are numbers, or vectors where the coordinates have different units.
     """
 
     source: Float[Array, " d"]

@@ -37,8 +37,8 @@ the largest size that the norm of the data allows, and the initial point is not 
 
 Use it where codes can be chosen: 12 masks of random signs determine a photograph and its blur, and 4 of them do in
 twice as many steps. One photograph without masks has fewer data than unknowns. A blur with nearly all energy in one
-frequency, such as a wide box, is not found, which `incoherence` shows. Masks that block light do not have the mean 0
-that the initialization needs: subtract the mean over the exposures from masks and photographs. For photographs use
+frequency, such as a wide box, is not found, which `incoherence` shows. Masks may block light, from 4 exposures on; with
+`loss="absolute"` they need the mean 0. For photographs use
 `mode="same"`: the default, as in the papers, wraps around at the edges and has the blur's origin in its corner.
 """
 

@@ -24,7 +24,8 @@ the error falls like (1 − η/(16κ))ᵗ, down to a multiple of the noise. The 
 
 Departures: those of `blind_deconvolution`. So the step size of theory, of the order 1/s, is not needed: η begins at
 0.5 and is smaller only after a step that failed. Real matrices with uneven or correlated columns are made orthogonal
-first, unless an initial point is given.
+first, unless an initial point is given. For the squared loss a large mean of real codes is scaled down, with that of
+the data.
 
 Use it for short packets that several devices send at once, without pilots that measure their channels: each source is
 found up to one complex factor, which a single known symbol settles. Codes must differ; their order is that of the
@@ -52,7 +53,7 @@ from ...core.status import Ending, Status
 from ..losses import modulus, times
 from ..recover import run
 from ..result import Recovered
-from ..whitening import even_columns
+from ..whitening import even_columns, share_of_mean, with_share_of_mean
 from .bilinear import Convolutions, Pair, as_pair, by_source, sizes
 from .pair_descent import PairDescent, PairFit, PairSubgradient
 
@@ -60,6 +61,8 @@ __all__ = ["Deconvolved", "nonconvex_demixing"]
 
 _STARTS = ("spectral", "random")
 _COHERENT = 0.8  # of the largest incoherence there can be: from here on `print` warns
+_EXPOSURES, _PIXELS = 4, 32  # the fewest exposures for a mean, and the fewest pixels at which it is known well
+_OFF_CENTER = {True: 1.8, False: 16.0}  # times the squares of a random mean, with so many pixels and without
 _CLIPPED = 3  # for a start with outliers, data are cut at so many times their median
 _ROUNDING = 1e-5  # of the largest: where it is less than this, as in a scene with wide dark edges,
 _DARK = 1e-3  # at this part of the largest
@@ -188,6 +191,8 @@ def nonconvex_demixing(
         raise InputError("data", trees.describe(data), f"shape {shape} for masks, or {shape[:1]} for matrices")
     if not is_traced(data) and not np.any(np.asarray(data)):
         raise InputError("data", "all zeros", "data of a signal other than 0")
+    if (masked or mode == "circular") and loss == "squared" and not is_traced((codes, data)):
+        codes, data = _with_small_mean(codes, data, masked)
     backs: list[Any] = []
     if isinstance(x0, str) and not (masked or is_traced(codes) or jnp.iscomplexobj(codes)):
         matrices, backs = map(list, zip(*map(even_columns, np.asarray(codes)), strict=True))
@@ -214,6 +219,19 @@ def nonconvex_demixing(
         status = Status(code, status.step, status.test, status.tests, status.solver, cause)
     found = eqx.tree_at(lambda solution: (solution.x, solution.status), found, (x, status))
     return Deconvolved(x.signal, x.filter, found.misfit, mu, found, data.size, unknowns)
+
+
+def _with_small_mean(codes: Any, data: Any, masked: bool) -> tuple[Any, Any]:
+    """Codes and data with a large mean scaled down: that over the exposures, or over the rows of matrices.
+
+    Both commute with the convolution, so that the same pairs explain the data.
+    """
+    if jnp.iscomplexobj(codes) or jnp.iscomplexobj(data) or np.shape(codes)[1] < _EXPOSURES:
+        return codes, data
+    is_many = masked and math.prod(np.shape(codes)[2:]) >= _PIXELS
+    if (share := share_of_mean(np.asarray(codes), 1, _OFF_CENTER[is_many])) == 1:
+        return codes, data
+    return with_share_of_mean(np.asarray(codes), 1, share), with_share_of_mean(np.asarray(data), 0, share)
 
 
 def _is_undetermined(data: int, unknowns: int, taps: int) -> bool:

@@ -55,6 +55,7 @@ from ...core.problem import EmpiricalRisk
 from ...core.result import Quality, Result
 from ...core.setup import check_key
 from ...core.status import Ending, Status
+from ...parts.balancing import balance
 from ...parts.endings import ended
 from ...parts.scaling import column_scales
 from .convex_potentials import ConvexPotential, adam_within_convex, conjugates
@@ -105,6 +106,7 @@ class LearnedProximal(eqx.Module, Result):
 
     **Fields:** `noise`: σ, that it was trained with; `error`: what it leaves of it, the root mean square of f(y) − x on
     samples that were held out; `shape`: of a signal; `potential`, `center`, `spread`: f(y) = c + s ∇ψ((y − c)/s).
+    For entries in different units, `noise`, `error` and `spread` have the shape of a signal.
     It is a `Result` whose `x` is the denoiser itself, and a success if it leaves less noise than it was given.
     """
 
@@ -132,7 +134,7 @@ class LearnedProximal(eqx.Module, Result):
 
     @property
     def quality(self) -> Quality:
-        return Quality("held-out error", float(self.error), float(self.noise), "no denoising")
+        return Quality("held-out error", float(np.max(self.error)), float(np.max(self.noise)), "no denoising")
 
     def __call__(self, y: Any) -> Float[Array, ...]:
         """The denoised signal, or signals.
@@ -157,7 +159,9 @@ class LearnedProximal(eqx.Module, Result):
             warn(
                 f"prior: the denoiser was not seen to return {missed} of {len(stack)} signals; their values are too low"
             )
-        values = (values - jnp.sum(stack.reshape(len(stack), -1) ** 2, axis=1) / 2) * (self.spread / self.noise) ** 2
+        values = (values - jnp.sum(stack.reshape(len(stack), -1) ** 2, axis=1) / 2) * jnp.max(
+            self.spread / self.noise
+        ) ** 2
         return values[0] if is_single else values
 
     def _stacked(self, name: str, signals: Any) -> tuple[Array, bool]:
@@ -172,8 +176,8 @@ class LearnedProximal(eqx.Module, Result):
         return (stack if axes else stack[None]).astype(signals.dtype), not axes
 
     def __str__(self) -> str:
-        noise, error = float(self.noise), float(self.error)
-        shrunk = 1 / math.hypot(1, noise / float(self.spread))
+        noise, error, spread = (float(np.max(a)) for a in (self.noise, self.error, self.spread))
+        shrunk = 1 / math.hypot(1, noise / spread)
         verdict = "" if error < noise else "; that is no denoiser: more samples or steps may help"
         return self.summary(
             f"denoiser of signals of shape {self.shape}: of noise {noise:.3g} it leaves {error:.3g} "
@@ -205,7 +209,8 @@ def learned_proximal_networks(
 
     **Arguments:**
     - `samples`: clean signals, of shape (count, *signal); a tenth of them is held out.
-    - `noise`: σ, the standard deviation of the noise to be removed; by default half that of the samples.
+    - `noise`: σ, the standard deviation of the noise to be removed; by default half that of the samples, or
+      for a dense network that of each entry, if the entries have different units.
     - `kind`: `"dense"`, or `"convolutional"` for grids, also of other sizes than the samples'.
     - `hidden`: the width of a layer, 64 by default; or its channels, 16. `layers`: K, at least 1.
     - `sharpness`: β, of the softplus; `convexity`: α; both see signals in units of the samples' standard deviation.
@@ -234,7 +239,8 @@ def learned_proximal_networks(
     if data.ndim < 1 or len(data) < _FEWEST:
         raise InputError("samples", trees.describe(data), expected)
     check_choice("kind", kind, ("convolutional", "dense"))
-    center, spread, warnings = _frame(data, per_entry=kind == "dense")
+    units = _units(data) if noise is None and kind == "dense" else 1.0
+    center, spread, warnings = _frame(data := data / units, per_entry=kind == "dense")
     if not spread > 1e-6 * np.max(np.abs(center)):
         raise InputError(
             "samples",
@@ -278,7 +284,14 @@ def learned_proximal_networks(
             break
     off = np.asarray(_gradients(network, held[1])) - held[0]
     error = spread * float(np.sqrt(np.mean(off**2)))
-    return LearnedProximal(network, center, spread, float(noise), error, shape, ending, taken, warnings)
+    figures = (units * figure for figure in (center, spread, float(noise), error))
+    return LearnedProximal(network, *figures, shape, ending, taken, warnings)
+
+
+def _units(data: np.ndarray) -> Any:
+    """A scale for each entry, where entries in different units would get their noise from the largest; else 1."""
+    stretch = balance(data.reshape(len(data), -1)).stretch
+    return (1 / stretch).reshape(data.shape[1:]).astype(data.dtype) if stretch.max() > _UNEVEN else 1.0
 
 
 def _frame(data: np.ndarray, per_entry: bool) -> tuple[Any, float, tuple[str, ...]]:

@@ -65,8 +65,9 @@ from ...core.setup import check_key
 from ...core.solution import Solution
 from ...core.status import Ending, Status
 from ...parts.adam import decaying_adam
+from ...parts.balancing import balance
 from ...parts.nets import Perceptron
-from ..operators import Operator, as_operator
+from ..operators import Dense, Operator, as_operator
 from .gram import BATCH, Gram, measured
 from .wiener import Wiener, as_real
 
@@ -161,7 +162,8 @@ class Restorer(Result):
     - `noise`: ‖y − Xβ‖ / ‖y‖ over the examples; `scale`: the root mean square of the signals.
     - `training`: the `Solution`; its `x` is the trained `Unrolled`.
     - `mean_error`: the error of the mean of the signals; `offset`: the signal and its measurements that are taken out
-      before the network, which is that mean where it is far from 0.
+      before the network, which is that mean where it is far from 0. `units`: what each entry of a signal is
+      divided by for `op` and the network.
 
     It is a `Result` whose `x` is the trained network itself, and a success if it is better than the mean, and not much
     worse than the Wiener filter.
@@ -179,6 +181,7 @@ class Restorer(Result):
     mean_error: float = 1.0
     offset: tuple[Any, Any] = (0.0, 0.0)
     warnings: tuple[str, ...] = ()
+    units: Any = 1.0
 
     @property
     def x(self) -> Restorer:
@@ -200,7 +203,7 @@ class Restorer(Result):
     def __call__(self, y: Any) -> Signal:
         many, is_single = self.wiener.stacked(y)
         pulled = _pulled(self.gram, self.op, many - self.offset[1]) / self.scale
-        found = self.offset[0] + self.scale * _applied(self.training.x, self.gram, pulled)
+        found = self.offset[0] + self.scale * self.units * _applied(self.training.x, self.gram, pulled)
         return found[0] if is_single else found
 
     def __str__(self) -> str:
@@ -247,7 +250,8 @@ def neumann_networks(
     - `y`, `signals`: the measurements of each example, of shape (examples, *out_shape), and the real signals, of shape
       (examples, *shape). A fifth of them, drawn at random, is held out to test the answer.
     - `network`: R, any Equinox module or function from a signal to an array of its shape. It sees signals of root mean
-      square 1. By default a dense network with two hidden layers of 128, for small signals.
+      square 1. By default a dense network with two hidden layers of 128, for small signals; if their entries have
+      different units and `op` is a matrix, it sees each in its own.
     - `form`: `"neumann"`, `"preconditioned"`, `"gradient descent"` or `"modl"`; `blocks`: B.
     - `steps`, `learning_rate`: of Adam, with 32 examples a step; `key`: for the network and the minibatches.
 
@@ -283,6 +287,7 @@ def neumann_networks(
         if not np.any(examples[train]) or not np.any(examples[test]):
             raise InputError(name, "only zeros", "examples that are not 0")
     network_key, run_key = jax.random.split(check_key(key, "the training"))
+    units = _units(op, signals[train]) if network is None else 1.0
     network = Perceptron(network_key, op.size, _WIDTH) if network is None else network
     _check_network(network, op.shape, signals.dtype)
 
@@ -295,11 +300,14 @@ def neumann_networks(
         warnings = [f"y: {apart}; are units and order right?"]
         warn(warnings[0])
     mean, offset = signals[train].mean(axis=0, dtype=np.float64), (0.0, 0.0)
-    if np.linalg.norm(mean) > _FAR * np.linalg.norm(signals[train].std(axis=0, dtype=np.float64)) > 0:
+    if np.linalg.norm(mean / units) > _FAR * np.linalg.norm(signals[train].std(axis=0, dtype=np.float64) / units) > 0:
         offset = mean.astype(signals.dtype), np.asarray(measured(op, mean.astype(signals.dtype)[None]))[0]
-    scale = float(np.sqrt(np.mean(np.square(signals[train] - offset[0], dtype=np.float64))))
+    targets = (signals[train] - offset[0]) / units
+    scale = float(np.sqrt(np.mean(np.square(targets, dtype=np.float64))))
+    if isinstance(op, Dense) and np.ndim(units):
+        op = Dense(op.matrix * np.ravel(units), op.signal)
     gram = Gram(op)
-    pairs = _pulled(gram, op, jnp.asarray(y[train] - offset[1])) / scale, (signals[train] - offset[0]) / scale
+    pairs = _pulled(gram, op, jnp.asarray(y[train] - offset[1])) / scale, targets / scale
     problem = RestorationLoss(gram, pairs, min(_BATCH, len(train)))
     start = Unrolled(network, np.log(_RATES[form], dtype=signals.dtype), form, int(blocks))
     solver = optimizer(_adam, learning_rate=learning_rate, steps=max(int(steps), 1), weight_decay=_DECAY)
@@ -307,10 +315,17 @@ def neumann_networks(
 
     wiener = Wiener(signals[train], clean[train], float(np.mean(off[train] ** 2)))
     trivial = float(np.linalg.norm(mean - signals[test]) / np.linalg.norm(signals[test]))
-    found = Restorer(op, gram, scale, training, wiener, noise, test, np.inf, np.inf, trivial, offset, tuple(warnings))
+    errors = np.inf, np.inf, trivial
+    found = Restorer(op, gram, scale, training, wiener, noise, test, *errors, offset, tuple(warnings), units)
     errors = [float(np.linalg.norm(f(y[test]) - signals[test])) for f in (found, wiener)]
     error, wiener_error = np.nan_to_num(errors, nan=np.inf) / float(np.linalg.norm(signals[test]))
     return dataclasses.replace(found, error=float(error), wiener_error=float(wiener_error))
+
+
+def _units(op: Operator, signals: np.ndarray) -> Any:
+    """A scale for each entry where the entries have different units and `op` is a matrix; else 1."""
+    stretch = balance(signals.reshape(len(signals), -1)).stretch if isinstance(op, Dense) else np.ones(1)
+    return (1 / stretch).reshape(signals.shape[1:]).astype(signals.dtype) if np.ptp(stretch) else 1.0
 
 
 def _examples(name: str, value: Any, shape: tuple[int, ...], dtype: Any = np.float32) -> np.ndarray:

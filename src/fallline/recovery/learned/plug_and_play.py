@@ -38,14 +38,15 @@ from jaxtyping import Array, Float, Int
 
 from ...core import loop, trees
 from ...core.calls import Calls
-from ...core.errors import InputError, check_choice, check_positive, in_one_line
+from ...core.errors import InputError, check_choice, check_positive, in_one_line, is_traced
 from ...core.inputs import as_floats
 from ...core.problem import Problem
 from ...core.solver import Solver, State, evaluate
 from ...core.stopping import StoppingRule
 from ...core.tracing.program import Program, trace
 from ...parts.linalg import conjugate_gradient, leading_eigenvector
-from ..operators import Operator, as_operator, on_host
+from ...parts.scaling import unscaled
+from ..operators import Dense, Operator, as_operator, on_host
 from ..result import Recovered, judged
 from ..trivial import BesideMean, beside_mean
 
@@ -200,7 +201,12 @@ def plug_and_play(
     problem = Measured(op, jnp.asarray(y), gain)
     start = jnp.real(op.adjoint(problem.y)) / gain
     solver = PlugAndPlay(_traceable(denoiser, start), strength, tolerance, method)
-    return judged(problem, loop.run(problem, start, solver, steps=steps), noise)
+    found = judged(problem, loop.run(problem, start, solver, steps=steps), noise)
+    if is_traced(found.status) or found.success or not isinstance(op, Dense) or op.is_complex:
+        return found
+    advice = "so that the denoiser outweighs the data in some directions; lower `strength`, or rescale the columns"
+    doubts = (f"op: {cause}, {advice}" for cause in unscaled(op.rows, origin_matters=True))
+    return dataclasses.replace(found, warnings=(*found.warnings, *doubts))
 
 
 def _traceable(denoiser: Any, signal: Array) -> Any:

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import numpy as np
 from jaxtyping import Float
 
 from ...core.errors import first_names, is_traced, warn
+from ...core.status import Ending
 from ..result import Recovered
 from ..structures import Factors
 
-__all__ = ["in_units", "large_columns", "warn_of_units"]
+__all__ = ["as_given_or_standardized", "in_units", "large_columns"]
 
 _LARGE = 10.0  # times the size of the median column
 _FAR, _RESOLVED = 0.1, 5.0  # a column that varies by less of its size must vary by so many times the misfit
@@ -40,11 +42,30 @@ def in_units(argument: str, found: Recovered, units: Sizes, deviations: Sizes, n
     return _warned(found, f"{argument}: the fit misses the variation of {_listed(lost, names)}; subtract an origin")
 
 
-def warn_of_units(argument: str, found: Recovered, sizes: Sizes, names: Any = None) -> Recovered:
-    """The answer with a warning, where it is no success and some columns hide the others."""
+def as_given_or_standardized(
+    argument: str,
+    solve: Callable[[bool, Mapping[str, Any]], Recovered],
+    standardize: bool | None,
+    sizes: Sizes,
+    options: Mapping[str, Any],
+    names: Any = None,
+) -> Recovered:
+    """`solve(standardize, options)`. With None the columns are standardized if some hide others and the fit fails.
+
+    A callback or a checkpoint among the `options` of `minimize` follows a single run, and prevents the second.
+    """
     large = large_columns(sizes)
-    if not len(large) or is_traced(found.status) or found.success:
+    if standardize or not len(large):
+        return solve(bool(standardize), options)
+    quiet = {**options, "throw": False}
+    may_repeat = standardize is None and all(options.get(name) is None for name in ("callback", "checkpoint"))
+    found = solve(False, quiet if may_repeat else options)
+    if is_traced(found.status) or found.success or found.status.ending is Ending.INTERRUPTED:
         return found
+    if may_repeat:
+        again = solve(True, quiet)
+        found = dataclasses.replace(again if again.success else found, calls=found.calls + again.calls)
+        return found.raise_for_status() if options.get("throw") else found
     cause = f"in these units the other columns are outweighed by {_listed(large, names)}"
     return _warned(found, f"{argument}: {cause}; pass standardize=True")
 

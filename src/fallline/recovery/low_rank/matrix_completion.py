@@ -44,6 +44,7 @@ succeeds with 10.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, Unpack
 
 import equinox as eqx
@@ -69,7 +70,7 @@ from ..recover import begin, run
 from ..result import Recovered
 from ..starts import spectral
 from ..structures import PSD, Factors, TwoFactors, degrees_of_freedom
-from .column_units import in_units, large_columns, warn_of_units
+from .column_units import as_given_or_standardized, in_units, large_columns
 from .completion_least_squares import completion_least_squares
 from .scaled_gradient import scaled_gradient
 from .singular_value_projection import singular_value_projection
@@ -158,7 +159,7 @@ def matrix_completion(
     noise: float = 0.1,
     stop: StoppingRule | None | str = "auto",
     key: Array | int = 0,
-    standardize: bool = False,
+    standardize: bool | None = None,
     **options: Unpack[RecordOptions],
 ) -> Recovered:
     """Complete a matrix of low rank from some of its entries.
@@ -177,7 +178,8 @@ def matrix_completion(
       random for alternating least squares, else spectral.
     - `noise`, `steps`, `stop`, `key`, `options`: as for `recover`; the misfit is that of the known entries.
     - `standardize`: whether each column is divided by its mean absolute entry, so that all count alike in the fit and
-      its misfit. `x` is in the units that were given. Not with `psd`, nor with a point as `x0`.
+      its misfit. By default that is a second attempt, where large columns have spoiled the first. `x` is in the units
+      that were given. Not with `psd`, nor with a point as `x0`.
 
     **Returns:** the `Solution`, with its `misfit`; `x` is `Factors(L, R)`, with `psd` X.
 
@@ -207,37 +209,46 @@ def matrix_completion(
     check_flag("psd", psd)
     if psd and known and method in _TWO_FACTORS:
         raise InputError("psd", True, f"False with {method}, whose point is two factors")
-    check_flag("standardize", standardize)
+    check_flag("standardize", False if standardize is None else standardize)
     if standardize and (psd or not (isinstance(x0, str) or callable(x0))):
         raise InputError("standardize", True, "False with psd=True, and with a point as `x0`")
     exact = known and method in (*_TWO_FACTORS, "scaled_gradient")
     problem = completion_problem(rows, columns, values, shape, rank, psd=psd, balance=0.0 if exact else balance)
     sizes = _column_sizes(problem)
     units = np.where(sizes > 0, sizes, 1)
-    if standardize:
-        y = np.asarray(problem.y)
-        problem = Recovery(
-            problem.op, (y / units[np.asarray(problem.op.column_numbers)]).astype(y.dtype), problem.structure
-        )
-    if known and method == "auto":
-        has_defaults = not psd and step_size is None and isinstance(x0, str) and isinstance(stop, str)
-        has_defaults = has_defaults and not first_format(options.get("checkpoint"))
-        method = "alternating_least_squares" if has_defaults and _is_ill_conditioned(problem, sizes) else "gradient"
-        if method != "gradient":
-            problem = eqx.tree_at(lambda p: p.structure.balance, problem, 0.0)
-    drawn = check_key(key, "the start")
-    if isinstance(x0, str) and x0 == "auto":
-        x0 = "random" if known and method == "alternating_least_squares" else "spectral"
-    x0 = begin(problem, trimmed_spectral if isinstance(x0, str) and x0 == "spectral" else x0, drawn)
-    solver = _solver(method, problem, x0, step_size, ridge, incoherence) if isinstance(method, str) else method
-    found = run(problem, x0, solver, noise=noise, steps=steps, stop=stop, key=drawn, **options)
-    if not standardize:
-        return found if psd else warn_of_units("values", found, sizes)
+    has_defaults = not psd and step_size is None and isinstance(x0, str) and isinstance(stop, str)
+    has_defaults, drawn = has_defaults and not first_format(options.get("checkpoint")), check_key(key, "the start")
+
+    def solve(standardize: bool, options: Mapping[str, Any]) -> Recovered:
+        posed, chosen, first = problem, method, x0
+        if standardize:
+            y = np.asarray(problem.y) / units[np.asarray(problem.op.column_numbers)]
+            posed = Recovery(problem.op, y.astype(problem.y.dtype), problem.structure)
+        if known and method == "auto":
+            chosen = "alternating_least_squares" if has_defaults and _is_ill_conditioned(posed, sizes) else "gradient"
+            if chosen != "gradient":
+                posed = eqx.tree_at(lambda p: p.structure.balance, posed, 0.0)
+        if isinstance(x0, str) and x0 == "auto":
+            first = "random" if known and chosen == "alternating_least_squares" else "spectral"
+        first = begin(posed, trimmed_spectral if isinstance(first, str) and first == "spectral" else first, drawn)
+        solver = _solver(chosen, posed, first, step_size, ridge, incoherence) if isinstance(chosen, str) else chosen
+        found = run(posed, first, solver, noise=noise, steps=steps, stop=stop, key=drawn, **options)
+        return in_units("values", found, units, _deviations(columns, values, units)) if standardize else found
+
+    if psd:
+        return solve(False, options)
+    if ridge or not (isinstance(x0, str) or callable(x0)):  # both are in the units that were given
+        standardize = bool(standardize)
+    return as_given_or_standardized("values", solve, standardize, sizes, options)
+
+
+def _deviations(columns: Any, values: Any, units: Float[np.ndarray, " n2"]) -> Float[np.ndarray, " n2"]:
+    """The standard deviation of each column, before it is rounded."""
     given, places = as_numpy(values).astype(np.float64), as_plain("columns", columns)
     counts = np.maximum(np.bincount(places, minlength=len(units)), 1)
     centered = given - (np.bincount(places, given, len(units)) / counts)[places]
     deviations = np.sqrt(np.bincount(places, centered**2, len(units)) / counts)
-    return in_units("values", found, units, np.where(deviations > 1e-14 * units, deviations, 0))
+    return np.where(deviations > 1e-14 * units, deviations, 0)
 
 
 def _column_sizes(problem: Recovery) -> Float[np.ndarray, " n2"]:

@@ -44,6 +44,7 @@ symmetric part of L Rᵀ; a warning says so.
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections.abc import Callable
 from typing import Any, Unpack
@@ -64,8 +65,8 @@ from ..problem import Recovery
 from ..recover import recover
 from ..result import Recovered
 from ..starts import random
-from ..structures import PSD, TwoFactors, degrees_of_freedom
-from ..whitening import with_small_mean
+from ..structures import PSD, Factors, TwoFactors, degrees_of_freedom
+from ..whitening import even_sides, warn_if_uneven, with_small_mean
 from .alternating_least_squares import alternating_least_squares
 from .scaled_gradient import scaled_gradient
 from .singular_value_projection import singular_value_projection
@@ -124,7 +125,8 @@ def matrix_sensing(
       `"projection"` nor `"alternating"`.
     - `x0`: `"spectral"`; `"random"`, small normal entries; a function `(problem, key) -> x0`; or a point.
     - `step_size`: for the first three methods; each has its default. It does not depend on the units of the data.
-      Unless it is given, a large mean of the measurement matrices is scaled down, with that of `y`.
+      Unless it is given, a large mean of the measurement matrices is scaled down, with that of `y`; and without
+      `psd`, rows and columns in different units are made even. `x` is in the units that were given.
     - `balance`: λ; see the module's docstring for the default.
     - `noise`, `steps`, `stop`, `key`, `options`: as for `recover`.
 
@@ -170,7 +172,14 @@ def matrix_sensing(
     solver = METHODS[method]() if step_size is None else METHODS[method](step_size)
     start = small_random if small else x0
     settings: dict[str, Any] = {"noise": noise, "steps": steps, "stop": stop, "key": key, **options}
-    return recover(op, y, structure, x0=start, solver=solver, **settings)
+    has_defaults = not psd and step_size is None and isinstance(x0, str) and isinstance(stop, str)
+    is_watched = any(options.get(name) is not None for name in ("callback", "checkpoint"))
+    even, sides = even_sides(op) if has_defaults and not is_watched else (op, None)
+    found = recover(even, y, structure, x0=start, solver=solver, **settings)
+    if sides is None:
+        return found
+    x = Factors(*(factor / side[:, None].astype(factor.dtype) for factor, side in zip(found.x, sides, strict=True)))
+    return dataclasses.replace(found, x=x, warnings=(*found.warnings, *warn_if_uneven(op)))
 
 
 def warn_of_few(op: Operator, rank: int, psd: bool) -> None:

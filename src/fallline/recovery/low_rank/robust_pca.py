@@ -47,6 +47,7 @@ from __future__ import annotations
 
 import functools
 import math
+from collections.abc import Mapping
 from typing import Any, ClassVar, Unpack
 
 import equinox as eqx
@@ -71,7 +72,7 @@ from ..problem import Recovery
 from ..recover import begin, run
 from ..result import Recovered
 from ..structures import Factors, TwoFactors
-from .column_units import in_units, warn_of_units
+from .column_units import as_given_or_standardized, in_units
 
 __all__ = ["ObservedMatrix", "RobustPCA", "Trimmed", "robust_pca", "robust_pca_start", "trim", "trimmed_gradient"]
 
@@ -318,7 +319,7 @@ def robust_pca(
     steps: int = 1000,
     stop: StoppingRule | None | str = "auto",
     key: Array | int = 0,
-    standardize: bool = False,
+    standardize: bool | None = None,
     **options: Unpack[RecordOptions],
 ) -> Recovered:
     """Find a low-rank matrix although some entries of the data are grossly wrong (Yi et al. 2016).
@@ -329,7 +330,8 @@ def robust_pca(
     - `step_size`, `incoherence`: see `trimmed_gradient`.
     - `noise`, `steps`, `stop`, `key`, `options`: as for `recover`; the misfit leaves out the entries with errors.
     - `standardize`: whether each column is divided by its median absolute entry, so that errors are told from true
-      entries in all of them alike. `x` is in the units that were given.
+      entries in all of them alike. By default that is a second attempt, where large columns have spoiled the first.
+      `x` is in the units that were given.
 
     **Returns:** the `Solution`, with its `misfit`. `x` is `Factors(U, V)`, and the matrix is `x.left @ x.right.T`.
     `RobustPCA(y, rank, alpha).parts(x)` gives the matrix and the errors.
@@ -349,7 +351,7 @@ def robust_pca(
     ```
     """
     problem = RobustPCA(y, rank, alpha, gamma=gamma, observed=observed)
-    check_flag("standardize", standardize)
+    check_flag("standardize", False if standardize is None else standardize)
     sizes = np.zeros(problem.op.shape[1])
     if not is_traced(problem.y):
         entries = np.abs(np.asarray(problem.y)[:: -(-len(problem.y) // _SAMPLED)])
@@ -357,14 +359,16 @@ def robust_pca(
     elif standardize:
         raise InputError("standardize", True, "False inside jit")
     units = np.where(sizes > 0, sizes, 1).astype(problem.y.dtype)
-    if standardize:
-        problem = RobustPCA(problem.y / units, rank, alpha, gamma=gamma, observed=observed)
-    solver = trimmed_gradient(step_size, incoherence=incoherence)
-    drawn = check_key(key, "the start")
-    x0 = begin(problem, robust_pca_start, drawn)
-    found = run(problem, x0, solver, noise=noise, steps=steps, stop=stop, key=drawn, **options)
+    solver, drawn = trimmed_gradient(step_size, incoherence=incoherence), check_key(key, "the start")
     names = getattr(y, "columns", None)
-    if not standardize:
-        return warn_of_units("y", found, sizes, names)
-    known = np.ma.masked_array(as_numpy(y), False if observed is None else ~np.asarray(observed), np.float64)
-    return in_units("y", found, units, np.ma.filled((known - known.mean(axis=0)).std(axis=0), 0), names)
+
+    def solve(standardize: bool, options: Mapping[str, Any]) -> Recovered:
+        posed = RobustPCA(problem.y / units, rank, alpha, gamma=gamma, observed=observed) if standardize else problem
+        x0 = begin(posed, robust_pca_start, drawn)
+        found = run(posed, x0, solver, noise=noise, steps=steps, stop=stop, key=drawn, **options)
+        if not standardize:
+            return found
+        known = np.ma.masked_array(as_numpy(y), False if observed is None else ~np.asarray(observed), np.float64)
+        return in_units("y", found, units, np.ma.filled((known - known.mean(axis=0)).std(axis=0), 0), names)
+
+    return as_given_or_standardized("y", solve, standardize, sizes, options, names)

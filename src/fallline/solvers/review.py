@@ -1,0 +1,97 @@
+"""A second look at the end of a small run with a given solver, whose own test of convergence has the user's units."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+import equinox as eqx
+import jax
+import numpy as np
+from jaxtyping import Array, Float, PyTree
+
+from ..core import inputs, trees
+from ..core.calls import Calls
+from ..core.errors import is_traced
+from ..core.prepared import Prepared
+from ..core.problem import Problem
+from ..core.solution import Solution
+from ..core.status import Ending
+from ..parts.column_causes import causes_in
+from ..parts.endings import ended
+
+__all__ = ["reviewed"]
+
+_SMALL, _ROWS = 100, 1024  # the most parameters and columns; the rows that tell the units of a column
+_ROUNDINGS = 16  # a gain or a step of so many roundings counts as none
+_CONDITION = 100  # roundings: the least eigenvalue of a Hessian with a unit diagonal that can be trusted
+
+
+def reviewed(found: Solution, prepared: Prepared, args: tuple, *, has_own_rule: bool) -> Solution:
+    """A run that stalled at a minimum has converged; otherwise `warnings` names columns whose units may mislead."""
+    if is_traced((found.status, found.x)) or np.ndim(found.status.code) or trees.flat_size(prepared.x) > _SMALL:
+        return found
+    if found.status.ending is Ending.STALLED and has_own_rule and _is_smooth(found, prepared.problem):
+        x = found.state.x
+        found = dataclasses.replace(found, calls=found.calls + Calls(gradient=1, hvp=trees.flat_size(x)))
+        if _is_at_rest(x, float(found.value), *_second_order(prepared.problem, x)):
+            cause = "what it would gain is lost in rounding"
+            return dataclasses.replace(found, status=ended("a Newton step", Ending.CONVERGED, found.steps, cause))
+    if found.status.ending is Ending.INTERRUPTED:
+        return found
+    doubts = _doubts_of_columns((getattr(prepared.declared, "data", None), args), prepared)
+    return dataclasses.replace(found, warnings=(*found.warnings, *doubts))
+
+
+def _is_smooth(found: Solution, problem: Problem) -> bool:
+    is_real = all(a.dtype in (np.float32, np.float64) for a in jax.tree.leaves(found.state.x))
+    return is_real and "hvp" in problem.oracles and set(found.measures) == {"value", "gradient_norm"}
+
+
+@eqx.filter_jit
+def _compiled(problem: Problem, x: PyTree) -> tuple[Float[Array, " d"], Float[Array, "d d"]]:
+    flat = trees.flatten(x)
+    basis = jax.numpy.eye(len(flat), dtype=flat.dtype)
+    hessian = jax.lax.map(lambda v: trees.flatten(problem.hvp(x, trees.unflatten(v, x))), basis)
+    return trees.flatten(problem.gradient(x)), hessian
+
+
+def _second_order(problem: Problem, x: PyTree) -> tuple[np.ndarray, np.ndarray]:
+    try:
+        gradient, hessian = _compiled(problem, x)
+    except (NotImplementedError, TypeError, ValueError):  # a callback or a custom rule without a second derivative
+        gradient, hessian = np.nan, np.nan
+    return np.asarray(gradient, np.float64), np.asarray(hessian, np.float64)
+
+
+def _is_at_rest(x: PyTree, value: float, gradient: np.ndarray, hessian: np.ndarray) -> bool:
+    """Whether the Hessian is positive definite, and Newton's step changes the value or x by rounding errors only."""
+    if not (np.isfinite(gradient).all() and np.isfinite(hessian).all() and np.all(np.diag(hessian) > 0)):
+        return False
+    eps, units = float(np.finfo(trees.real_dtype(x)).eps), np.sqrt(np.diag(hessian))
+    curvatures, axes = np.linalg.eigh(hessian / np.outer(units, units))
+    if curvatures[0] < _CONDITION * eps:
+        return False
+    gain = np.sum((gradient / units @ axes) ** 2 / curvatures) / 2
+    blur = _ROUNDINGS * eps * np.linalg.norm(units * np.asarray(trees.flatten(x), np.float64))
+    return bool(gain <= _ROUNDINGS * eps * abs(value) + blur**2 / 2)
+
+
+def _doubts_of_columns(data: Any, prepared: Prepared) -> tuple[str, ...]:
+    """Sentences on the first table among the data, if a parameter could belong to each of its columns."""
+    for leaf in jax.tree.leaves(data):
+        is_local = isinstance(leaf, np.ndarray) or inputs.has_foreign_arrays(leaf)
+        is_local |= isinstance(leaf, jax.Array) and not is_traced(leaf) and len(leaf.devices()) == 1
+        shape = np.shape(leaf) if is_local else ()
+        if len(shape) in (2, 3) and 1 < shape[-1] <= trees.flat_size(prepared.x) and shape[-1] < np.prod(shape[:-1]):
+            rows = leaf[:: -(-int(np.prod(shape[:-1])) // _ROWS)] if hasattr(leaf, "columns") else _some_rows(leaf)
+            causes = causes_in([rows], inputs.as_unrounded_arrays, trees.real_dtype(prepared.x))
+            advice = "a solver's steps and tolerance are in these units: standardize the columns"
+            return (*causes.lasting, *([f"{'; '.join(causes.of_units)}; {advice}"] if causes.of_units else []))
+    return ()
+
+
+def _some_rows(table: Any) -> np.ndarray:
+    """Rows of a table, or of a stack of tables such as the shards of workers."""
+    rows = np.asarray(table).reshape(-1, np.shape(table)[-1])
+    return rows[:: -(-len(rows) // _ROWS)]
