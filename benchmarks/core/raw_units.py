@@ -31,7 +31,7 @@ class Counter:
     def pytest_runtest_setup(self, item):
         self.item = item
 
-    def check(self, variant, call, is_right, *, only_flagged=False, **options):
+    def check(self, variant, call, is_right, *, only_flagged=False, needs_tuning=False, **options):
         verdict, said = self.harness.judge(call, is_right, **options)
         if self.is_verbose and verdict.value != "right":
             print(f"\n{self.item.name}, {variant}: {verdict.value}: {said!r}")

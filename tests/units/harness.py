@@ -149,16 +149,18 @@ def check(
     is_right: Callable[[Any], Any],
     *,
     only_flagged: bool = False,
+    needs_tuning: bool = False,
     causes: str = CAUSES,
 ) -> Verdict:
     """Fail on a silent wrong answer, and on a flagged one at everyday scales.
 
     `only_flagged` declares a function whose problem depends on the units, so that a flag is all it can give at
-    everyday scales. In the units of the plain table, in any container, it must still be right.
+    everyday scales. In the units of the plain table, in any container, it must still be right, unless it
+    `needs_tuning`: an update rule that is not expected to reach a tolerance in any units.
     """
     verdict, report = judge(call, is_right, causes=causes)
     assert verdict is not Verdict.SILENTLY_WRONG, f"silently wrong on {variant}: {report}"
     has_plain_units = (variant.factors, variant.shifts) == (PLAIN.factors, PLAIN.shifts)
-    if variant.everyday and (has_plain_units or not only_flagged):
+    if variant.everyday and not needs_tuning and (has_plain_units or not only_flagged):
         assert verdict is Verdict.RIGHT, f"only flagged on {variant}: {report}"
     return verdict

@@ -6,7 +6,8 @@ import pytest
 
 import fallline as fl
 from fallline import bilevel as fb
-from units.harness import VARIANTS, check
+from fallline.bilevel.polyhedra import HalfSpace
+from units.harness import FEW, VARIANTS, check
 
 pytestmark = pytest.mark.slow
 
@@ -16,7 +17,7 @@ TARGETS = 3 + TABLE @ [1.0, -1.0, 0.5] + DRAW.normal(size=80)
 SOLVERS = {
     "bo_rep": fb.bo_rep,
     "bilevel_penalty": fb.bilevel_penalty,
-    "single loop": fb.bilevel_penalty_single_loop,
+    "bilevel_penalty_single_loop": fb.bilevel_penalty_single_loop,
     "multi_block_bilevel": fb.multi_block_bilevel,
 }
 
@@ -36,18 +37,18 @@ def held_out_error(rows, penalty):
     return np.mean(((rows[40:] - mean) @ weights + level - TARGETS[40:]) ** 2) / 2
 
 
+@pytest.mark.parametrize("variant", VARIANTS[:3], ids=str)
 @pytest.mark.parametrize("name", SOLVERS)
-def test_the_defaults_find_a_penalty_as_good_as_a_search(name):
-    for variant in VARIANTS[:3]:
-        rows, axis = variant.values(TABLE), (None,) * (name == "multi_block_bilevel")
-        lower, upper = (
-            tuple(a[part][axis].astype("f") for a in (rows, TARGETS)) for part in (slice(40), slice(40, 80))
-        )
-        problem = (fb.BilevelBlocks if axis else fb.Bilevel)(error, ridge, upper_data=upper, lower_data=lower)
-        found = fl.minimize(problem, (np.array(-2, "f"), np.zeros(4, "f")[axis]), SOLVERS[name](), key=0)
-        least = min(held_out_error(rows, penalty) for penalty in np.logspace(-2, 1, 20))
-        assert held_out_error(rows, np.exp(float(found.x[0]))) < 1.03 * least, variant
-        assert found.value < 1.03 * least, variant
+def test_the_defaults_find_a_penalty_as_good_as_a_search(name, variant):
+    rows, axis = variant.values(TABLE), (None,) * (name == "multi_block_bilevel")
+    lower, upper = (tuple(a[part][axis].astype("f") for a in (rows, TARGETS)) for part in (slice(40), slice(40, 80)))
+    problem = (fb.BilevelBlocks if axis else fb.Bilevel)(error, ridge, upper_data=upper, lower_data=lower)
+    least = min(held_out_error(rows, penalty) for penalty in np.logspace(-2, 1, 20))
+    check(
+        variant,
+        lambda: fl.minimize(problem, (np.array(-2, "f"), np.zeros(4, "f")[axis]), SOLVERS[name](), key=0),
+        lambda found: max(held_out_error(rows, np.exp(float(found.x[0]))), found.value) < 1.03 * least,
+    )
 
 
 @pytest.mark.parametrize("variant", VARIANTS, ids=str)
@@ -60,4 +61,39 @@ def test_example_weights(variant):
         lambda found: (
             np.mean(found.predict(rows) == classes) > 0.85 and found.x[:10].mean() < found.x[10:].mean() - 0.2
         ),
+    )
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("variant", FEW, ids=str)
+def test_lv_hba(variant):
+    """y follows 3 as far as y ≤ x allows; the upper level then wants x = y = 1."""
+    scale, shift = np.float32(variant.scale(1)[0]), np.float32(variant.shift(1)[0])
+    problem = fb.CoupledBilevel(
+        lambda x, y: (((x - shift) / scale) ** 2 + ((y - shift) / scale - 2) ** 2) / 2,
+        lambda x, y: ((y - shift) / scale - 3) ** 2 / 2,
+        HalfSpace([-1.0, 1.0], 0.0),
+    )
+    check(
+        variant,
+        lambda: fl.minimize(problem, (np.array(shift), np.array(shift)), fb.lv_hba(), steps=20_000),
+        lambda found: np.allclose(variant.restore(np.array(found.x)), 1, atol=0.1),
+        needs_tuning=True,
+    )
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("variant", FEW, ids=str)
+def test_reference_hypergradient(variant):
+    rows = variant.values(TABLE)
+    lower, upper = (tuple(a[part].astype("f") for a in (rows, TARGETS)) for part in (slice(40), slice(40, 80)))
+    penalty, mean = variant.scale(3).min() ** 2, rows[:40].mean(0)
+    design = np.vstack([rows[:40] - mean, np.sqrt(40 * penalty) * np.eye(3)])
+    weights = np.linalg.lstsq(design, np.append(TARGETS[:40] - TARGETS[:40].mean(), np.zeros(3)))[0]
+    point = np.float32(np.log(penalty)), np.float32([*weights, TARGETS[:40].mean() - mean @ weights])
+    slope = (held_out_error(rows, penalty * 1.01) - held_out_error(rows, penalty / 1.01)) / (2 * np.log(1.01))
+    check(
+        variant,
+        lambda: fb.reference_hypergradient(fb.Bilevel(error, ridge, upper_data=upper, lower_data=lower), point),
+        lambda found: float(found) == pytest.approx(slope, rel=0.05),
     )

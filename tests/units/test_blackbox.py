@@ -29,5 +29,8 @@ def test_search(variant):
 def test_zeroth_order_cg(variant):
     scale, shift, (low, high) = (np.float32(a) for a in (variant.scale(3), variant.shift(3), variant.values(CORNERS)))
     problem = simulator(lambda x: jnp.sum(((x - shift) / scale - np.float32(BEST)) ** 2), within=Box(low, high))
-    found = fl.minimize(problem, shift, zeroth_order_cg(), key=0)
-    np.testing.assert_allclose(variant.restore(found.x[None])[0], BEST, atol=0.15)
+    check(
+        variant,
+        lambda: fl.minimize(problem, shift, zeroth_order_cg(), key=0),
+        lambda found: np.allclose(variant.restore(found.x[None])[0], BEST, atol=0.15),
+    )

@@ -9,6 +9,8 @@ from fallline.constrained import (
     L1,
     Box,
     Composite,
+    Constrained,
+    exact_augmented_lagrangian,
     graph_sto_iht,
     model_function_cg,
 )
@@ -53,4 +55,16 @@ def test_model_function_cg(variant):
         call,
         lambda run: np.abs(residuals(np.asarray(run.x, float), rows, Y)).sum() < 1.05 * least,
         only_flagged=variant.name == "years",
+    )
+
+
+@pytest.mark.release
+def test_exact_augmented_lagrangian(variant):
+    """The least sum on a circle."""
+    scale, shift = np.float32(variant.scale(2)), np.float32(variant.shift(2))
+    problem = Constrained(lambda x: ((x - shift) / scale).sum(), lambda x: (((x - shift) / scale) ** 2).sum() - 2)
+    check(
+        variant,
+        lambda: fl.minimize(problem, np.float32([-2, -0.5]) * scale + shift, exact_augmented_lagrangian()),
+        lambda run: np.allclose(variant.restore(run.x[None]), -1, atol=0.02),
     )

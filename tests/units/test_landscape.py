@@ -7,7 +7,7 @@ import jax
 import numpy as np
 import pytest
 
-from fallline import landscape
+from fallline import landscape, minimize
 from units.harness import VARIANTS, check
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("variant", VARIANTS, ids=str)]
@@ -262,3 +262,36 @@ def test_kernel_limit(variant):
     kernel = exactly(rows) @ exactly(rows).T * exactly((np.pi - angles) / (2 * np.pi))
     least = 1 / np.linalg.eigvalsh(solved(kernel, exactly(np.eye(3))).astype(float))[-1]
     check(variant, lambda: landscape.kernel_limit(variant.given(WIDE)), lambda found: is_close(found, least))
+
+
+def absolute_errors(w, rows, y):
+    return jax.nn.relu(rows @ w - y).sum() + jax.nn.relu(y - rows @ w).sum()
+
+
+def least_absolute(variant):
+    """Rows with an intercept and targets; and the weights with the least absolute errors, which fit three exactly."""
+    rows, y = np.column_stack([variant.values(FEW), np.ones(6)]), np.sin(np.arange(6.0))
+    fits = (least_norm(rows[list(three)], y[list(three)]).astype(float) for three in itertools.combinations(range(6), 3))
+    return rows, y, min(fits, key=lambda w: np.abs(rows @ w - y).sum())
+
+
+@pytest.mark.release
+@pytest.mark.usefixtures("x64")
+def test_polish(variant):
+    rows, y, best = least_absolute(variant)
+    check(
+        variant,
+        lambda: minimize(absolute_errors, np.zeros(3), landscape.polish(), args=(rows, y)),
+        lambda run: run.value < 1.01 * np.abs(rows @ best - y).sum(),
+    )
+
+
+@pytest.mark.release
+@pytest.mark.usefixtures("x64")
+def test_relu_local_optimality(variant):
+    rows, y, best = least_absolute(variant)
+    check(
+        variant,
+        lambda: [landscape.relu_local_optimality(absolute_errors, w, args=(rows, y)) for w in (best, 0 * best)],
+        lambda found: found[0].descent is None and found[1].descent is not None,
+    )

@@ -1,5 +1,6 @@
 """Networks that are trained on columns in other units."""
 
+import jax.numpy as jnp
 import numpy as np
 import pytest
 import scipy.sparse
@@ -162,3 +163,36 @@ def test_deep_conjugate_direction(variant):
         lambda: networks.deep_conjugate_direction(matrix, variant.given(TABLE[:16, 0])),
         lambda run: np.linalg.norm(run.x - expected) < 0.01 * np.linalg.norm(expected),
     )
+
+
+@pytest.mark.release
+def test_neural_pde(variant):
+    """−u″ + u = f, for a source in other units."""
+    size = np.float32(variant.scale(1)[0])
+    check(
+        variant,
+        lambda: networks.neural_pde(lambda x: size * (np.pi**2 + 1) * jnp.sin(np.pi * x), lambda u: u),
+        lambda found: np.allclose(found.network(np.array([[0.5]])) / size, 1, atol=0.02),
+    )
+
+
+@pytest.mark.release
+def test_ridge_network(variant):
+    """The function has values in other units, and so has its argument."""
+    size, level = np.float32(variant.scale(1)[0]), np.float32(variant.shift(1)[0])
+    check(
+        variant,
+        lambda: networks.ridge_network(lambda x: level + size * jnp.sin(x[0] / size), 1, radius=2.0 * size),
+        lambda model: np.allclose(variant.restore(predicted(model, size * LINE)), np.sin(LINE[:, 0]), atol=0.1),
+    )
+
+
+@pytest.mark.release
+def test_shallow_to_cnn(variant):
+    rows = TABLE[:8] * variant.scale(2) + variant.shift(2)
+
+    def is_right(twin):
+        outputs = np.ravel([twin.model(row) for row in rows])
+        return np.allclose(outputs, np.abs(TABLE[:8, 0]) + np.maximum(TABLE[:8, 1], 0), atol=0.05)
+
+    check(variant, lambda: networks.shallow_to_cnn(two_layers(variant), radius=np.abs(rows).max()), is_right)

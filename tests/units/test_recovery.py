@@ -167,3 +167,37 @@ def test_phase_synchronization(variant):
     noise = np.triu(LOW_RANK[:12, :12], 1) / 4
     pairs = (np.outer(signs, signs) + noise + noise.T) * np.outer(weights, weights)
     check(variant, lambda: fr.phase_synchronization(pairs), lambda found: np.array_equal(found.x, signs * signs[0]))
+
+
+BY_NAME = {"scaled_gradient": "scaled", "singular_value_projection": "projection"}
+BY_NAME["alternating_least_squares"] = "alternating"
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("name", BY_NAME)
+def test_other_solvers_of_sensing(variant, name):
+    truth = FACTOR @ FACTOR.T / variant.scale(4)
+    y = np.einsum("kij,ij->k", variant.values(SENSING), truth)
+    check(
+        variant,
+        lambda: fr.matrix_sensing(variant.given(SENSING), y, 1, method=BY_NAME[name]),
+        lambda run: off(run.x.left @ run.x.right.T * variant.scale(4), FACTOR @ FACTOR.T) < 0.05,
+    )
+
+
+@pytest.mark.release
+def test_random_init_phase_retrieval(variant):
+    y, solver = (variant.values(ROWS) @ (SIGNAL / variant.scale(4))) ** 2, fr.random_init_phase_retrieval()
+    check(
+        variant,
+        lambda: fr.recover(variant.given(ROWS), y, loss="intensity", x0="random", solver=solver),
+        lambda run: min(off(sign * run.x * variant.scale(4), SIGNAL) for sign in (1, -1)) < 0.02,
+        only_flagged=True,
+    )
+
+
+def test_filter_from_moments(variant):
+    """Each input comes with its negative, so that the moments are exact."""
+    rows, truth = np.concatenate([variant.values(ROWS), -variant.values(ROWS)]), np.array([1.0, -0.5])
+    y = np.mean(np.maximum(rows[:, fr.patch_indices([4], [2])] @ truth, 0), axis=1)
+    check(variant, lambda: fr.filter_from_moments(fr.OneFilter(rows, y, 2)), lambda found: off(found, truth) < 0.05)
