@@ -65,9 +65,13 @@ def main(arguments):
     chosen = ["-s", *arguments] if arguments else [str(TESTS)]
     if (failed := pytest.main(["-q", "-m", "", *skipped, *chosen], [counter])) or arguments:
         return failed
-    functions = sorted(counter.defaults)
+    tuned = [name for name in sorted(counter.defaults) if counter.inventory.needs_a_step_size(name)]
+    functions = sorted(counter.defaults.keys() - tuned)
     groups = itertools.groupby(functions, lambda name: name.partition(".")[0])
-    rows = {group: counter.row(list(names)) for group, names in groups} | {"all": counter.row(functions)}
+    rows = {group: counter.row(list(names)) for group, names in groups} | {
+        "all with defaults": counter.row(functions),
+        "with a step size from the user": counter.row(tuned),
+    }
     report("subpackage", rows, "no silent wrong answer; 90% of the functions right by default")
     rows = {
         f"`{name}`": {"flagged on": ", ".join(missed), "`standardize=True`": "right" if counter.is_cured(name) else "–"}

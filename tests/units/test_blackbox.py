@@ -28,7 +28,7 @@ def test_search(variant):
 @pytest.mark.parametrize("variant", [VARIANTS[i] for i in (1, 2, 6)], ids=str)
 def test_zeroth_order_cg(variant):
     scale, shift, (low, high) = (np.float32(a) for a in (variant.scale(3), variant.shift(3), variant.values(CORNERS)))
-    problem = simulator(lambda x: jnp.sum(((x - shift) / scale - np.float32(BEST)) ** 2), within=Box(low, high))
+    problem = simulator(lambda x: 1 + jnp.sum(((x - shift) / scale - np.float32(BEST)) ** 2), within=Box(low, high))
     check(
         variant,
         lambda: fl.minimize(problem, shift, zeroth_order_cg(), key=0),

@@ -41,7 +41,7 @@ def test_few_shot_accuracy(variant):
     check(variant, lambda: few_shot_accuracy(variant.given(TABLE), FEW), lambda found: found >= 0.8)
 
 
-@pytest.mark.parametrize("solver", [lloyd, power_k_means])
+@pytest.mark.parametrize("solver", [lloyd, power_k_means], ids=lambda solver: solver.__name__)
 def test_k_means_ends_at_the_means_of_its_clusters(variant, solver):
     rows = variant.values(TABLE)
 

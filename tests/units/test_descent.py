@@ -56,7 +56,8 @@ def by_values(rows, within=None):
 
 
 def in_a_box(rows):
-    return by_values(rows, Box(-1e3, 1e3))
+    reach = np.float32([*10 / np.std(rows, axis=0), 10 + np.abs(np.mean(rows, axis=0)) @ (10 / np.std(rows, axis=0))])
+    return by_values(rows, Box(-reach, reach))
 
 
 # Those that reach their tolerance on the plain table.
@@ -109,7 +110,7 @@ def test_a_regression(name):
     for variant in VARIANTS if name == ALWAYS[0] else FEW:
         check(
             variant,
-            functools.partial(fl.minimize, problem(variant.given(TABLE)), np.zeros(4), solver, steps=600, key=0),
+            lambda v=variant: fl.minimize(problem(v.given(TABLE)), np.zeros(4), solver, steps=600, key=0),
             functools.partial(is_least, variant),
             only_flagged=True,
             needs_tuning=name in OTHERS,
@@ -131,7 +132,7 @@ def test_noise_isotropy(variant):
     least = np.linalg.norm(np.linalg.inv(np.linalg.qr(variant.values(TABLE), mode="r")), 2) ** -2 / 64
     check(
         variant,
-        lambda: descent.noise_isotropy(variant.given(TABLE)),
+        lambda: descent.noise_isotropy(variant.values(TABLE) if variant.whole else variant.given(TABLE)),
         lambda found: float(found[0]) == pytest.approx(least, rel=0.05, abs=0),
     )
 

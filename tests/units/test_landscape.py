@@ -265,13 +265,15 @@ def test_kernel_limit(variant):
 
 
 def absolute_errors(w, rows, y):
-    return jax.nn.relu(rows @ w - y).sum() + jax.nn.relu(y - rows @ w).sum()
+    return abs(rows @ w - y).sum()
 
 
 def least_absolute(variant):
     """Rows with an intercept and targets; and the weights with the least absolute errors, which fit three exactly."""
     rows, y = np.column_stack([variant.values(FEW), np.ones(6)]), np.sin(np.arange(6.0))
-    fits = (least_norm(rows[list(three)], y[list(three)]).astype(float) for three in itertools.combinations(range(6), 3))
+    fits = (
+        least_norm(rows[list(three)], y[list(three)]).astype(float) for three in itertools.combinations(range(6), 3)
+    )
     return rows, y, min(fits, key=lambda w: np.abs(rows @ w - y).sum())
 
 

@@ -178,12 +178,12 @@ def test_neural_pde(variant):
 
 @pytest.mark.release
 def test_ridge_network(variant):
-    """The function has values in other units, and so has its argument."""
-    size, level = np.float32(variant.scale(1)[0]), np.float32(variant.shift(1)[0])
+    """The function has values in other units, and so has its argument. Its origin is one that 32 bits can hold."""
+    size, level = np.float32(variant.scale(1)[0]), np.float32(min(variant.shift(1)[0], 1e4))
     check(
         variant,
         lambda: networks.ridge_network(lambda x: level + size * jnp.sin(x[0] / size), 1, radius=2.0 * size),
-        lambda model: np.allclose(variant.restore(predicted(model, size * LINE)), np.sin(LINE[:, 0]), atol=0.1),
+        lambda model: np.allclose((predicted(model, size * LINE) - level) / size, np.sin(LINE[:, 0]), atol=0.1),
     )
 
 

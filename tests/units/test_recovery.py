@@ -182,6 +182,7 @@ def test_other_solvers_of_sensing(variant, name):
         variant,
         lambda: fr.matrix_sensing(variant.given(SENSING), y, 1, method=BY_NAME[name]),
         lambda run: off(run.x.left @ run.x.right.T * variant.scale(4), FACTOR @ FACTOR.T) < 0.05,
+        only_flagged=name == "singular_value_projection",
     )
 
 

@@ -99,6 +99,9 @@ class BilevelBlocks(Bilevel):
         values = jax.vmap(self.upper_value, (None, 0, 0))(outer, y, self.upper_data)
         return jnp.mean(values)
 
+    def total_lower(self, x: PyTree, y: PyTree) -> Float[Array, ""]:
+        return jnp.mean(jax.vmap(self.lower_value, (None, 0, 0))(x, y, self.lower_data))
+
     def lower_gradient_norm(self, x: PyTree) -> Float[Array, ""]:
         outer, y = self._point(x)
         gradients = jax.vmap(jax.grad(self.lower_value, 1), (None, 0, 0))(outer, y, self.lower_data)

@@ -16,11 +16,12 @@ from jaxtyping import Array, Bool, Float, PyTree
 
 from ..core import trees
 
-__all__ = ["REFRESH", "STAGES", "Metric", "measured", "preconditioned", "refreshed", "steepness_in"]
+__all__ = ["MOST", "REFRESH", "STAGES", "Metric", "measured", "preconditioned", "refreshed", "solved", "steepness_in"]
 
 STAGES = 4  # Hessians at the start, each of as many products as y has numbers
 REFRESH = 10  # steps between two further ones
-_MOST = 64  # numbers in y
+_NEWTON = 6  # steps towards the solution of the lower level
+MOST = 64  # numbers in y
 _CONDITION = 300.0  # from which P is used
 
 Gradient = Callable[[PyTree], PyTree]
@@ -51,7 +52,7 @@ def _stage(gradient: Gradient, y: PyTree, root: Array) -> tuple[Array, Array]:
 
 def measured(gradient: Gradient, y: PyTree, is_wanted: Any = True) -> Metric | None:
     """The metric at y of the function with this gradient; None if y is too large for one."""
-    if not 1 < (size := trees.flat_size(y)) <= _MOST:
+    if not 1 < (size := trees.flat_size(y)) <= MOST:
         return None
     identity = jnp.eye(size, dtype=trees.real_dtype(y))
     root, values = jax.lax.scan(lambda root, _: _stage(gradient, y, root), identity, length=STAGES)
@@ -62,6 +63,21 @@ def measured(gradient: Gradient, y: PyTree, is_wanted: Any = True) -> Metric | N
     condition = (lengths.max() / lengths.min()) ** 2 * values[0, -1] / jnp.abs(values[0, 0])
     is_used = is_wanted & is_definite & (condition > _CONDITION)
     return Metric(jnp.where(is_used, root, identity), is_used)
+
+
+def solved(gradient: Gradient, y: PyTree) -> tuple[PyTree, Float[Array, ""]]:
+    """The minimum near y by Newton's steps, and what a further one would gain: infinite unless it is a strict one."""
+
+    def step(carry: tuple[Array, Array], is_due: Array) -> tuple[tuple[Array, Array], Array]:
+        here = trees.unflatten(carry[0], y)
+        root, values = _stage(gradient, here, carry[1])
+        slope = _product(root.T, trees.flatten(gradient(here)))
+        gain = jnp.where(jnp.all(jnp.abs(values - 1) < 0.5), slope @ slope / 2, jnp.inf)
+        return (jnp.where(is_due, carry[0] - _product(root, slope), carry[0]), root), gain
+
+    start = trees.flatten(y), jnp.eye(trees.flat_size(y), dtype=trees.real_dtype(y))
+    (flat, _), gains = jax.lax.scan(step, start, jnp.arange(STAGES + _NEWTON) >= STAGES)
+    return trees.unflatten(flat, y), gains[-1]
 
 
 def refreshed(metric: Metric | None, gradient: Gradient, y: PyTree, is_due: Any) -> tuple[Metric | None, Any]:

@@ -22,9 +22,11 @@ from ..core.calls import COST, Calls
 from ..core.errors import InputError, check_count, guard
 from ..core.problem import Problem
 from ..parts.prox import Prox
+from .metric import MOST, solved
 
 __all__ = ["POWERS", "Bilevel", "along", "curvature", "descend", "followed", "pair"]
 
+_SOLVED = 1e-5  # the share of the lower value that a further Newton step may gain
 POWERS = 20  # power iterations for a largest curvature
 
 
@@ -138,6 +140,16 @@ class Bilevel(Problem):
             return trees.norm(gradient)
         return trees.norm(jax.tree.map(jnp.subtract, y, descend(y, gradient, 1.0, self.y_set)))
 
+    def reduced(self, x: PyTree) -> tuple[Callable[[PyTree], Array] | None, PyTree]:
+        """x ↦ f(x, y*(x)) near a pair, and the pair's x. The function is None for a large or constrained y."""
+        outer, y = pair(x)
+        is_solvable = self.y_set is None and "lower_gradient_norm" in self.measures and trees.flat_size(y) <= MOST
+        return jax.tree_util.Partial(_reduced_value, self, y) if is_solvable else None, outer
+
+    def total_lower(self, x: PyTree, y: PyTree) -> Float[Array, ""]:
+        """g with all data."""
+        return self.lower_value(x, y, self.lower_data)
+
     @property
     def random(self) -> bool:
         return self.batch_size is not None
@@ -182,6 +194,13 @@ class Bilevel(Problem):
         if self.rebuild is not None:
             x, y = self.rebuild((x, y))
         return fn(x, y) if sample is None else fn(x, y, sample)
+
+
+def _reduced_value(problem: Bilevel, near: PyTree, x: PyTree) -> Float[Array, ""]:
+    """NaN where Newton's method does not solve the lower level."""
+    x = x if problem.x_set is None else problem.x_set(x, 1.0)
+    y, left = solved(lambda y: jax.grad(problem.total_lower, 1)(x, y), near)
+    return jnp.where(left <= _SOLVED * (jnp.abs(problem.total_lower(x, y)) + _SOLVED), problem.value((x, y)), jnp.nan)
 
 
 def check_set(argument: str, value: Any, *, optional: bool = True) -> None:

@@ -42,8 +42,10 @@ class Solution(eqx.Module, Result):
     - `derivatives`: in words, how the default solver has computed them.
     - `lanes`: for a sweep, a label for each solver.
     - `minima`: for a multistart run, the certificates of the distinct minima, the lowest first.
-    - `success`: whether the run converged; `warnings`: reasons why `x` may be unreliable; `quality`: the final and
-      initial value.
+    - `is_final`: of a small run that reached no tolerance, whether a search around `x` gained less than 3%; None
+      without such a search.
+    - `success`: whether the run converged or `is_final`; `warnings`: reasons why `x` may be unreliable; `quality`: the
+      final and initial value.
     """
 
     x: PyTree
@@ -63,6 +65,15 @@ class Solution(eqx.Module, Result):
     warnings: tuple[str, ...] = eqx.field(static=True, default=(), kw_only=True)
     derivatives: str = eqx.field(static=True, default="", kw_only=True)
     x64: PyTree = eqx.field(default=None, kw_only=True)
+    is_final: Any = eqx.field(default=None, kw_only=True)
+
+    @property
+    def success(self) -> Any:
+        """Whether the run converged, or its final point is known to be good enough."""
+        if self.is_final is None:
+            return super().success
+        found = self.status.converged | self.is_final
+        return found if is_traced(found) or np.ndim(found) else bool(found)
 
     @property
     def quality(self) -> Quality | None:

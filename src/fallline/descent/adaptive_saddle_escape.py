@@ -56,7 +56,8 @@ from ..core.errors import (
     is_traced,
     warn,
 )
-from ..core.inputs import as_floats
+from ..core.inputs import as_arrays, as_floats
+from ..parts.linalg import least_singular_value
 
 __all__ = [
     "Isotropy",
@@ -349,7 +350,7 @@ def noise_isotropy(
     **Raises:** `InputError` for shapes that do not fit, a direction of norm zero, and where the matrix of all variables
     would take more than 2 GiB.
     """
-    _check_real("gradients", gradients)
+    _check_real("gradients", gradients := as_arrays(gradients))
     leaves = jax.tree.leaves(gradients)
     if not leaves or any(not jnp.ndim(a) or jnp.shape(a)[:1] != jnp.shape(leaves[0])[:1] for a in leaves):
         raise InputError("gradients", [trees.describe(a) for a in leaves], "arrays with one leading axis of samples")
@@ -367,9 +368,10 @@ def _isotropy(gradients: PyTree, preconditioner: PyTree | None, v: Array | None)
     if preconditioner is not None:
         gradients = jax.vmap(lambda g: _times(preconditioner, g))(gradients)
     samples = jax.vmap(trees.flatten)(gradients)
-    smallest = jnp.linalg.eigvalsh(samples.T @ samples / len(samples))[0]
     gamma = jnp.mean(jnp.sum(samples**2, axis=1))
-    return Isotropy(jnp.maximum(smallest, 0), gamma, None if v is None else jnp.mean((samples @ v) ** 2))
+    return Isotropy(
+        least_singular_value(samples) ** 2 / len(samples), gamma, None if v is None else jnp.mean((samples @ v) ** 2)
+    )
 
 
 def _unit(direction: PyTree, like: PyTree) -> Array:

@@ -293,6 +293,7 @@ def adversarial_risk(
     check_positive("margin", margin)
     check_fraction("failure_probability", failure_probability)
     check_positive("failure_probability", failure_probability)
+    x, y = as_floats("x", x, "real numbers, an input in each row", finite=False), as_floats("y", y, "labels −1 and 1")
     margins = np.asarray(y * tree_transform(network, x, y, radius, p), np.float64)
     if margins.ndim != 1 or not (n := margins.size):
         raise InputError("x", trees.describe(x), "an array of shape (rows, columns) with at least 1 row")

@@ -82,12 +82,16 @@ class ConvolutionalTwin:
     model: ExpandingConvNet
     difference: float
 
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """A sentence if rounding makes the two networks differ."""
+        is_rough = self.difference > 1e-3 and self.model.filters[0].dtype != np.float64
+        return ("the precision of float32 is too low: call shallow_to_cnn within jax.enable_x64(True)",) * is_rough
+
     def __str__(self) -> str:
         sizes = [leaf.size for leaf in jax.tree.leaves(self.model)]
         words = f"{len(self.model.filters)} convolutional layers; outputs differ by at most {self.difference:.1e}"
-        if self.difference > 1e-3 and not jax.config.read("jax_enable_x64"):
-            words += " in float32: call shallow_to_cnn within jax.enable_x64(True)"
-        return f"{words}; {sum(sizes):,} numbers"
+        return "; ".join([words, *self.warnings, f"{sum(sizes):,} numbers"])
 
 
 def shallow_to_cnn(model: Any, filter_length: int = 4, radius: float = 1.0) -> ConvolutionalTwin:

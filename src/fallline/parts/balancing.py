@@ -10,13 +10,13 @@ from typing import Any
 
 import numpy as np
 
-from .scaling import column_names, column_scales
+from .scaling import UNEVEN_RANGES, column_names, column_scales
 
 __all__ = ["Balance", "balance", "outlier_warnings"]
 
 _OUTLYING = 50.0  # robust standard deviations from the center, beyond which a value is an outlier
-# Columns count as having different units from these ratios on. The ranges of pixels differ by up to 255.
-_UNEVEN_SPREADS, _UNEVEN_RANGES, _APART = 10.0, 300.0, 30.0
+# Columns count as having different units from these ratios on.
+_UNEVEN_SPREADS, _APART = 10.0, 30.0
 
 
 @dataclasses.dataclass(frozen=True)
@@ -49,7 +49,7 @@ def balance(rows: Any, standardize: bool | None = None) -> Balance:
     if (varies := ranges > 1e-13 * np.abs(scales.center)).any():
         if standardize is None:
             usual = spreads[varies & (differing > 0.5)]
-            standardize = ranges.max() > _UNEVEN_RANGES * ranges[varies].min()
+            standardize = ranges.max() > UNEVEN_RANGES * ranges[varies].min()
             standardize |= usual.max(initial=0) > _UNEVEN_SPREADS * usual.min(initial=np.inf)
             standardize |= np.ptp(scales.center[varies]) > _APART * spreads.max()  # a year beside a length
         if standardize:

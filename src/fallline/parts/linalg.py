@@ -20,6 +20,7 @@ __all__ = [
     "leading_eigenpairs",
     "leading_eigenvector",
     "leading_svd",
+    "least_singular_value",
     "minres",
     "orthonormal_rows",
     "ritz_vector",
@@ -332,3 +333,12 @@ def orthonormal_rows(vectors: Float[Array, "m n"], tolerance: float) -> Float[Ar
     sizes = np.asarray(sizes)
     rank = int(np.sum(sizes > tolerance * np.max(sizes, initial=np.finfo(np.float32).tiny)))
     return basis[:rank]
+
+
+def least_singular_value(rows: Float[Array, "m n"]) -> Float[Array, ""]:
+    """The least ‖rows · v‖ of a unit vector v, accurate also where the columns have very different sizes."""
+    count, size = rows.shape
+    if count < size:
+        return jnp.zeros((), rows.dtype)
+    inverse = jax.scipy.linalg.solve_triangular(jnp.linalg.qr(rows, mode="r"), jnp.eye(size, dtype=rows.dtype))
+    return jnp.where(jnp.isfinite(inverse).all() | jnp.isnan(rows).any(), 1 / jnp.linalg.norm(inverse, 2), 0)

@@ -10,11 +10,12 @@ import numpy as np
 
 from ..core.errors import first_names, warn
 
-__all__ = ["ColumnScales", "column_names", "column_scales", "unscaled", "warn_if_unscaled"]
+__all__ = ["UNEVEN_RANGES", "ColumnScales", "column_names", "column_scales", "unscaled", "warn_if_unscaled"]
 
 _WINSORIZED = 5.0  # values count up to so many robust standard deviations from the median
 _NORMAL_MAD = 1.4826  # the standard deviation of a normal distribution, in median absolute deviations
 _UNEVEN = 30.0  # from this ratio on, a column hides another one, or its center hides its variation
+UNEVEN_RANGES = 300.0  # the same for the ranges of columns: those of pixels differ by up to 255
 _NAMED = 4
 
 
@@ -76,10 +77,13 @@ def warn_if_unscaled(argument: str, table: Any, *, origin_matters: bool = False)
 def unscaled(table: Any, *, origin_matters: bool = False) -> tuple[str, ...]:
     """Clauses that name the columns which others hide, and with `origin_matters` those that lie far from 0."""
     rows = np.asarray(table, np.float64)
-    scales = column_scales(rows.reshape(len(rows), -1))
-    names, varying = column_names(table, scales.scale.size), ~scales.constant
-    causes = []
-    if varying.any() and (small := varying & (_UNEVEN * scales.scale < scales.scale[varying].max())).any():
+    scales = column_scales(rows := rows.reshape(len(rows), -1))
+    names, varying, causes = column_names(table, scales.scale.size), ~scales.constant, []
+    small = varying & (_UNEVEN * scales.scale < scales.scale.max(initial=0, where=varying))
+    if small.any():  # a column that is seldom set, such as a pixel at the edge, has a small spread in the common unit
+        ranges, is_seldom_set = np.ptp(rows, axis=0), np.mean(rows != np.median(rows, axis=0), axis=0) < 0.5
+        small &= ~is_seldom_set | (UNEVEN_RANGES * ranges < ranges.max())
+    if small.any():
         largest = names[int(np.argmax(np.where(varying, scales.scale, 0)))]
         causes.append(f"in these units {largest} varies far more than {_listed(names, small)}")
     if origin_matters and (far := varying & (np.abs(scales.center) > _UNEVEN * scales.scale)).any():

@@ -62,6 +62,7 @@ __all__ = ["OneFilter", "convotron", "filter_from_moments", "patch_indices"]
 _SINGULAR = 8  # machine epsilons: a smaller singular value of the patches' sums, in even units, counts as 0
 _SKEWED = 6.0  # standard errors by which a mean may be off 0 before a warning, with more inputs than these
 _FEW = 30
+_HIDDEN = 100.0  # machine epsilons: a smaller share of the targets is lost
 _CONDITION = 100.0  # of P, from which on the default steps are preconditioned
 
 
@@ -153,6 +154,8 @@ class OneFilter(EmpiricalRisk):
             raise InputError("X", got, "more inputs, which vary in all of them at the precision of the run")
         largest = np.linalg.norm(triangle, 2) ** 2 / n
         _warn_of_center(np.asarray(rows))
+        if norms.min() < _HIDDEN * float(jnp.finfo(sums.dtype).eps) * norms.max():
+            warn(f"X: in these units weight {norms.argmax()} of the filter hides weight {norms.argmin()} in rounding")
         super().__init__((cut, sums, targets), batch_size, lower_bound=0.0)
         # As arrays, so that other numbers compile nothing.
         self.leak, self.largest = (np.asarray(a, trees.real_dtype(sums)) for a in (leak, largest))

@@ -34,7 +34,6 @@ class Recovered(Solution):
 
     misfit: Any = None
     baseline: Any = 1.0
-    is_final: Any = False
 
     @property
     def success(self) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Callable
 from typing import Any
 
 import equinox as eqx
@@ -12,23 +13,30 @@ from jaxtyping import Array, Float, PyTree
 
 from ..core import inputs, trees
 from ..core.calls import Calls
-from ..core.errors import is_traced
+from ..core.errors import FalllineError, is_traced
 from ..core.prepared import Prepared
 from ..core.problem import Problem
 from ..core.solution import Solution
 from ..core.status import Ending
 from ..parts.column_causes import causes_in
 from ..parts.endings import ended
+from .nearby import Nearby
 
 __all__ = ["reviewed"]
 
 _SMALL, _ROWS = 100, 1024  # the most parameters and columns; the rows that tell the units of a column
+_FEW, _LONG = 12, 500  # the most variables of a search around the final point, and the fewest steps before it
+_GAIN, _APART = 0.03, 0.1  # shares of the value: what the search may gain, and by how much a bilevel one may be off
+_NO_DERIVATIVE = (NotImplementedError, TypeError, ValueError)  # what JAX raises for a callback or a custom rule
 _ROUNDINGS = 16  # a gain or a step of so many roundings counts as none
 _CONDITION = 100  # roundings: the least eigenvalue of a Hessian with a unit diagonal that can be trusted
 
 
 def reviewed(found: Solution, prepared: Prepared, args: tuple, *, has_own_rule: bool) -> Solution:
-    """A run that stalled at a minimum has converged; otherwise `warnings` names columns whose units may mislead."""
+    """The solution with a verdict on its final point, and with `warnings` for columns whose units may mislead.
+
+    Unless the user gave a rule, a run that stalled at a minimum has converged, and one that ended near it `is_final`.
+    """
     if is_traced((found.status, found.x)) or np.ndim(found.status.code) or trees.flat_size(prepared.x) > _SMALL:
         return found
     if found.status.ending is Ending.STALLED and has_own_rule and _is_smooth(found, prepared.problem):
@@ -39,13 +47,58 @@ def reviewed(found: Solution, prepared: Prepared, args: tuple, *, has_own_rule: 
             return dataclasses.replace(found, status=ended("a Newton step", Ending.CONVERGED, found.steps, cause))
     if found.status.ending is Ending.INTERRUPTED:
         return found
+    if has_own_rule and (found.status.ending is Ending.STALLED or _is_at_limit(found)):
+        found = _searched(found, prepared.problem)
     doubts = _doubts_of_columns((getattr(prepared.declared, "data", None), args), prepared)
     return dataclasses.replace(found, warnings=(*found.warnings, *doubts))
 
 
+def _is_at_limit(found: Solution) -> bool:
+    """Whether the run took all of its steps, and so many that a search costs little beside them."""
+    return found.status.ending is Ending.STEP_LIMIT and int(found.steps) >= _LONG
+
+
+def _searched(found: Solution, problem: Any) -> Solution:
+    """With `is_final` if a search around the final point gains less than 3% of the value and of its fall."""
+    is_plain = set(found.measures) <= {"value", "gradient_norm"} and not getattr(problem, "noisy", False)
+    if "value" not in found.history or "value" not in problem.oracles or not _is_real(found.state.x):
+        return found
+    if hasattr(problem, "reduced"):
+        function, x = problem.reduced(found.state.x)
+    else:
+        function, x = jax.tree_util.Partial(_value, problem) if is_plain else None, found.state.x
+    final = float(found.value)
+    tolerance = _GAIN * min(abs(final), float(found.history["value"][0]) - final)
+    if function is None or trees.flat_size(x) > _FEW or not tolerance > 0:
+        return found
+    flat = np.concatenate([np.ravel(a) for a in jax.tree.leaves(jax.device_get(x))])
+
+    def at(point: np.ndarray) -> float:
+        return float(_of_flat(function, x, point.astype(flat.dtype)))
+
+    try:
+        search = Nearby(at, flat.astype(np.float64), value := at(flat), tolerance)
+        is_final = abs(value - final) <= _APART * abs(value) and search.is_least()
+    except (*_NO_DERIVATIVE, FalllineError, jax.errors.JaxRuntimeError):  # a function may fail where no step has been
+        return found
+    return dataclasses.replace(found, calls=found.calls + Calls(value=1 + search.calls), is_final=is_final)
+
+
+def _value(problem: Any, x: PyTree) -> Float[Array, ""]:
+    return problem.value(problem.project(x) if "project" in problem.oracles else x)
+
+
+@eqx.filter_jit
+def _of_flat(function: Callable[[PyTree], Array], like: PyTree, flat: Any) -> Float[Array, ""]:
+    return function(trees.unflatten(flat, like))
+
+
+def _is_real(x: PyTree) -> bool:
+    return all(a.dtype in (np.float32, np.float64) for a in jax.tree.leaves(x))
+
+
 def _is_smooth(found: Solution, problem: Problem) -> bool:
-    is_real = all(a.dtype in (np.float32, np.float64) for a in jax.tree.leaves(found.state.x))
-    return is_real and "hvp" in problem.oracles and set(found.measures) == {"value", "gradient_norm"}
+    return _is_real(found.state.x) and "hvp" in problem.oracles and set(found.measures) == {"value", "gradient_norm"}
 
 
 @eqx.filter_jit
@@ -59,7 +112,7 @@ def _compiled(problem: Problem, x: PyTree) -> tuple[Float[Array, " d"], Float[Ar
 def _second_order(problem: Problem, x: PyTree) -> tuple[np.ndarray, np.ndarray]:
     try:
         gradient, hessian = _compiled(problem, x)
-    except (NotImplementedError, TypeError, ValueError):  # a callback or a custom rule without a second derivative
+    except _NO_DERIVATIVE:
         gradient, hessian = np.nan, np.nan
     return np.asarray(gradient, np.float64), np.asarray(hessian, np.float64)
 

@@ -1,0 +1,79 @@
+"""Whether a point is as good as those around it, from values alone and in any units.
+
+Along each direction of a basis, a step is sought at which the function rises by about the tolerance. The differences at
+those steps give a quadratic model, whose minimum is tried and whose axes are the next basis. So a narrow valley is
+followed, where a search along the coordinates would end.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable
+
+import numpy as np
+
+__all__ = ["Nearby"]
+
+_ROUNDS = 4
+_FACTOR, _RESIZINGS = 4.0, 30  # of a step, and how often at the most
+_ROUND = 0.2  # the least curvature of a basis in which no valley hides, as a share of the largest
+
+
+class Nearby:
+    """A search around `x` that ends when it gains more than `tolerance`. `calls` counts the values that it took."""
+
+    def __init__(self, function: Callable[[np.ndarray], float], x: np.ndarray, value: float, tolerance: float):
+        self._function, self._x, self._value, self._tolerance = function, x, value, tolerance
+        self._least, self.calls = 0.0, 0
+
+    def is_least(self) -> bool:
+        """Whether nothing was gained, in a basis that leaves no direction out."""
+        basis = np.diag(1e-3 * np.where(self._x == 0, 1, np.abs(self._x)))
+        with np.errstate(all="ignore"):
+            for _ in range(_ROUNDS):
+                sized = [self._sized(step) for step in basis if not self._has_gained]
+                rising = [found for found in sized if found is not None]
+                if self._has_gained or not rising:
+                    return not self._has_gained
+                basis, ahead, behind = (np.array(part) for part in zip(*rising, strict=True))
+                hessian = np.diag(ahead + behind)
+                for i, j in itertools.combinations(range(len(basis)), 2):
+                    both = self._rise(basis[i] + basis[j]) + self._rise(-basis[i] - basis[j])
+                    hessian[i, j] = hessian[j, i] = (both - hessian[i, i] - hessian[j, j]) / 2
+                if not np.isfinite(hessian).all():
+                    return False
+                units = np.sqrt(np.abs(np.diag(hessian))) + 1e-300
+                curvatures, axes = np.linalg.eigh(hessian / np.outer(units, units))
+                basis, slopes = axes.T / units @ basis, axes.T / units @ (ahead - behind) / 2
+                for share in 1.0, 0.25:
+                    self._rise(-share * slopes / np.maximum(np.abs(curvatures), 1e-6) @ basis)
+                if curvatures[0] > _ROUND * curvatures[-1]:
+                    return not self._has_gained
+                basis = basis * np.sqrt(self._tolerance)
+        return False
+
+    @property
+    def _has_gained(self) -> bool:
+        return self._least < -self._tolerance
+
+    def _rise(self, step: np.ndarray) -> float:
+        """By how much the function is higher after a step; infinite where it is not defined."""
+        self.calls += 1
+        rise = float(np.nan_to_num(self._function(self._x + step) - self._value, nan=np.inf, posinf=np.inf))
+        self._least = min(self._least, rise)
+        return rise
+
+    def _sized(self, step: np.ndarray) -> tuple[np.ndarray, float, float] | None:
+        """A multiple of a step with the rises on both sides; None if one side stays flat, as at a bound."""
+        has_grown = False
+        for _ in range(_RESIZINGS):
+            ahead, behind = self._rise(step), self._rise(-step)
+            if self._has_gained:
+                return None
+            if min(ahead, behind) < self._tolerance / _FACTOR:
+                step, has_grown = step * _FACTOR, True
+            elif ahead + behind > _FACTOR**4 * self._tolerance and not has_grown:
+                step = step / _FACTOR
+            else:
+                return (step, ahead, behind) if np.isfinite(ahead + behind) else None
+        return None
