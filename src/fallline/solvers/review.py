@@ -48,7 +48,7 @@ def reviewed(found: Solution, prepared: Prepared, args: tuple, *, has_own_rule: 
     if found.status.ending is Ending.INTERRUPTED:
         return found
     if has_own_rule and (found.status.ending is Ending.STALLED or _is_at_limit(found)):
-        found = _searched(found, prepared.problem)
+        found = _searched(found, prepared.problem, prepared.x)
     doubts = _doubts_of_columns((getattr(prepared.declared, "data", None), args), prepared)
     return dataclasses.replace(found, warnings=(*found.warnings, *doubts))
 
@@ -58,30 +58,34 @@ def _is_at_limit(found: Solution) -> bool:
     return found.status.ending is Ending.STEP_LIMIT and int(found.steps) >= _LONG
 
 
-def _searched(found: Solution, problem: Any) -> Solution:
+def _searched(found: Solution, problem: Any, x0: PyTree) -> Solution:
     """With `is_final` if a search around the final point gains less than 3% of the value and of its fall."""
     is_plain = set(found.measures) <= {"value", "gradient_norm"} and not getattr(problem, "noisy", False)
-    if "value" not in found.history or "value" not in problem.oracles or not _is_real(found.state.x):
+    if "value" not in found.measures or "value" not in problem.oracles or not _is_real(found.state.x):
         return found
     if hasattr(problem, "reduced"):
         function, x = problem.reduced(found.state.x)
     else:
         function, x = jax.tree_util.Partial(_value, problem) if is_plain else None, found.state.x
-    final = float(found.value)
-    tolerance = _GAIN * min(abs(final), float(found.history["value"][0]) - final)
-    if function is None or trees.flat_size(x) > _FEW or not tolerance > 0:
+    if function is None or trees.flat_size(x) > _FEW:
         return found
-    flat = np.concatenate([np.ravel(a) for a in jax.tree.leaves(jax.device_get(x))])
+    final, flat = float(found.value), _flat(x)
 
     def at(point: np.ndarray) -> float:
         return float(_of_flat(function, x, point.astype(flat.dtype)))
 
     try:
+        first = float(_of_flat(jax.tree_util.Partial(_value, problem), x0, _flat(x0)))
+        tolerance = _GAIN * min(abs(final), first - final)
         search = Nearby(at, flat.astype(np.float64), value := at(flat), tolerance)
-        is_final = abs(value - final) <= _APART * abs(value) and search.is_least()
+        is_final = tolerance > 0 and abs(value - final) <= _APART * abs(value) and search.is_least()
     except (*_NO_DERIVATIVE, FalllineError, jax.errors.JaxRuntimeError):  # a function may fail where no step has been
         return found
-    return dataclasses.replace(found, calls=found.calls + Calls(value=1 + search.calls), is_final=is_final)
+    return dataclasses.replace(found, calls=found.calls + Calls(value=2 + search.calls), is_final=is_final)
+
+
+def _flat(x: PyTree) -> np.ndarray:
+    return np.concatenate([np.ravel(a) for a in jax.tree.leaves(jax.device_get(x))])
 
 
 def _value(problem: Any, x: PyTree) -> Float[Array, ""]:
