@@ -31,3 +31,11 @@ def test_the_warning_names_the_columns():
         uneven, far = warn_if_unscaled("X", frame, origin_matters=True)
     assert "'price' varies far more than 'year', 'share'" in uneven and "values of 'year', 'share'," in far
     assert warn_if_unscaled("X", column_scales(ROWS).standardize(ROWS), origin_matters=True) == ()
+
+
+def test_a_pixel_that_is_seldom_set_has_the_unit_of_the_others_and_a_flag_beside_prices_has_not():
+    rng = np.random.default_rng(0)
+    pixels = np.column_stack([rng.integers(0, 17, 1000), np.arange(1000) < 3])
+    assert warn_if_unscaled("X", pixels) == ()
+    with pytest.warns(UserWarning, match="far more than column 1"):
+        warn_if_unscaled("X", pixels * [1000, 1])

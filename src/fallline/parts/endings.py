@@ -13,7 +13,7 @@ from ..core.errors import is_traced
 from ..core.progress import Bar, interruptible
 from ..core.status import OWN_TEST, Ending, Status
 
-__all__ = ["converged_if", "ended", "flag", "watched"]
+__all__ = ["converged_if", "ended", "flag", "in_chunks", "watched"]
 
 
 def ended(solver: str, ending: Ending, steps: Any, cause: str = "") -> Status:
@@ -44,3 +44,18 @@ def watched(label: str, steps: int) -> Generator[Callable[[int, str], bool]]:
             return interrupted()
 
         yield report
+
+
+def in_chunks(label: str, steps: int, size: int, advance: Callable[[int], tuple[bool, str]]) -> bool:
+    """Run a compiled loop `size` steps at a time, with progress in between. Returns whether Ctrl-C ended it.
+
+    `advance(limit)` goes on to that step, and returns whether the loop has ended by itself, and words for the progress.
+    """
+    with watched(label, steps) as report:
+        for limit in range(size, steps + size, size):
+            has_ended, words = advance(min(limit, steps))
+            if has_ended or limit >= steps:
+                return False
+            if report(limit, words):
+                return True
+    return False

@@ -25,7 +25,7 @@ from ..core.errors import InputError, check_count, is_traced
 from ..core.inputs import as_floats
 from ..core.memory import check_allocation
 from ..core.result import Quality, Result
-from ..core.status import Status
+from ..core.status import Ending, Status
 from ..parts.endings import converged_if, flag
 from ..parts.linalg import conjugate_gradient
 from .cost import Cost, Distances
@@ -58,6 +58,7 @@ class Plan(eqx.Module, Result):
     tolerance: Any = eqx.field(default=_USABLE, kw_only=True)
     steps: Any = eqx.field(default=0, kw_only=True)
     offset: Any = eqx.field(default=0.0, kw_only=True)
+    interrupted: bool = eqx.field(static=True, default=False, kw_only=True)
 
     @property
     def x(self) -> Float[Array, "n m"]:
@@ -65,7 +66,8 @@ class Plan(eqx.Module, Result):
 
     @property
     def status(self) -> Status:
-        return converged_if("transport", self._error <= 2 * self.tolerance, self.steps)  # 2: rows and columns
+        otherwise = Ending.INTERRUPTED if self.interrupted else Ending.STEP_LIMIT
+        return converged_if("transport", self._error <= 2 * self.tolerance, self.steps, otherwise)  # rows and columns
 
     @property
     def success(self) -> Any:

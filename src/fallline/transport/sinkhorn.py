@@ -8,6 +8,7 @@ products.
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import jax
@@ -15,13 +16,15 @@ import jax.numpy as jnp
 from jaxtyping import Array
 
 from ..core import trees
-from ..core.errors import InputError, check_count, check_positive
+from ..core.errors import InputError, check_count, check_positive, is_transformed
+from ..parts.endings import in_chunks
 from .cost import Cost
 from .inputs import count, real, weights
 from .plan import Plan, follow
 
 __all__ = ["sinkhorn"]
 
+_CHUNK = 2**31  # entries of the plan that are updated between two looks at Ctrl-C
 _SHARED = 20  # updates by one matrix of exponentials
 
 
@@ -63,8 +66,28 @@ def sinkhorn(
     kernel = costs.times(eta)
     begin = (jnp.zeros_like(a), jnp.zeros_like(b)) if x0 is None else (x0.u, x0.v)
     limit = real(tolerance, a)
-    u, v, taken = _scale(*jax.lax.stop_gradient((kernel, a, b, begin, limit, count(steps))))
-    return Plan(kernel, *follow(kernel, a, b, u, v), a, b, eta, tolerance=limit, steps=taken)
+    size = _SHARED * max(_CHUNK // _SHARED // math.prod(costs.shape), 1) if kernel.fits else _SHARED // 4
+    if is_transformed() or steps <= size:
+        found = _scale(*jax.lax.stop_gradient((kernel, a, b, begin, limit, count(steps))))
+        (u, v, taken), interrupted = found, False
+    else:
+        u, v, taken, interrupted = _in_chunks(kernel, a, b, begin, limit, int(steps), size)
+    ending = {"tolerance": limit, "steps": taken, "interrupted": interrupted}
+    return Plan(kernel, *follow(kernel, a, b, u, v), a, b, eta, **ending)
+
+
+def _in_chunks(kernel: Cost, a: Array, b: Array, start: Any, tolerance: Any, steps: int, size: int) -> tuple[Any, ...]:
+    """`_scale`, `size` updates at a time; and whether Ctrl-C ended it."""
+    total = 0
+
+    def advance(limit: int) -> tuple[bool, str]:
+        nonlocal start, total
+        u, v, taken = _scale(kernel, a, b, start, tolerance, count(limit - total))
+        start, total = (u, v), total + int(taken)
+        return total < limit, ""
+
+    interrupted = in_chunks("sinkhorn", steps, size, advance)
+    return *start, count(total), interrupted
 
 
 @jax.jit

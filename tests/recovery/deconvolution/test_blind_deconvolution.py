@@ -165,3 +165,13 @@ def test_a_centered_blur_of_scipy_is_found(x32, loss):
     assert found.success
     np.testing.assert_allclose(found.filter, blur, atol=1e-3)
     np.testing.assert_allclose(found.signal, image, atol=1e-3)
+
+
+@pytest.mark.slow
+def test_masks_that_block_light_need_no_centering():
+    rng = np.random.default_rng(0)
+    signal, masks = rng.random(64), rng.choice([0.0, 1.0], (8, 64))
+    data = sum(tap * np.roll(masks * signal, k, axis=1) for k, tap in enumerate([0.5, 0.25, 0.25]))
+    found = blind_deconvolution(masks, data, 3)
+    assert found.success
+    np.testing.assert_allclose(found.signal, signal, atol=0.01)

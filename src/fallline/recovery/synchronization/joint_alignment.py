@@ -169,13 +169,15 @@ def joint_alignment(
     values, vectors = _spectra(matrix, random)
     weakest = max(float(np.min(values)), _WEAKEST * float(np.max(values)))
     scaled = eqx.tree_at(lambda matrix: matrix.mu, matrix, np.asarray(step_size / weakest, matrix.mu.dtype))
-    best = -math.inf, None, None
+    best, interrupted = (-math.inf, None, None), False
     for item in items:
         run = iterate(scaled, RowSimplex().project, n * _column(scaled, values, vectors, item), 0.0, 0.0, steps)
         x, votes = (np.asarray(a) for a in _votes(matrix, run.x))
         likelihood = float(np.sum(votes[np.arange(n), x], dtype=np.float64))
         if likelihood > best[0]:
             best = likelihood, run, x
+        if interrupted := run.interrupted:
+            break
     _, run, x = best
     assert run is not None and x is not None
     x, levels = shift_groups(i, j, scores, x, rng)
@@ -184,7 +186,9 @@ def joint_alignment(
     doubts = np.max([_doubts(level, factor) for level in levels], axis=0)
     wrong, cause = float(np.sum(doubts)), ""
     ending = Ending.CONVERGED if run.settled else Ending.STEP_LIMIT
-    if wrong > _SURE:
+    if interrupted:
+        ending = Ending.INTERRUPTED
+    elif wrong > _SURE:
         ending, cause = Ending.POOR_FIT, f"{wrong:.2g} of {n} labels are expected to be wrong"
     elif (chance := _chance(factor * scores, factor * own, n)) > _CHANCE:
         ending, cause = Ending.UNCERTIFIED, f"random pairs may fit as well, with a chance of up to {chance:.2g}"

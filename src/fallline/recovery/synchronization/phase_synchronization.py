@@ -161,7 +161,8 @@ def phase_synchronization(
     alpha, most = (0.0, -(-steps // 2)) if shift is None else (shift / found.scale, steps)
     run = iterate(matrix, GROUPS[group], x, alpha, tolerance, most)
     taken = int(run.steps)
-    if steps > most and not run.settled:  # with this α the objective never falls, so that there is no cycle
+    if steps > most and not (run.settled or run.interrupted):
+        # With this α the objective never falls, so that there is no cycle.
         alpha = _SAFE * max(0.0, -float(_lowests(matrix, first)))
         run = iterate(matrix, GROUPS[group], run.x, alpha, tolerance, steps - most)
         taken += int(run.steps)
@@ -172,7 +173,9 @@ def phase_synchronization(
     agreement = value / found.total
     noise = estimated_noise(agreement, found.count, n)
     ending, cause = Ending.CONVERGED, ""
-    if noise > _RANDOM:
+    if run.interrupted:
+        ending = Ending.INTERRUPTED
+    elif noise > _RANDOM:
         ending, cause = Ending.POOR_FIT, f"the pairs agree hardly better than random ones, noise {noise:.2g}"
     elif gap > _PROVED:
         ending = Ending.UNCERTIFIED if run.settled else Ending.STEP_LIMIT

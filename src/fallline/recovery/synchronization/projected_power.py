@@ -24,6 +24,8 @@ then not settled.
 
 from __future__ import annotations
 
+import dataclasses
+import math
 from collections.abc import Callable
 from typing import Any
 
@@ -36,16 +38,17 @@ from jax.tree_util import Partial
 from jaxtyping import Array, Bool, Float, Int
 
 from ...core import trees
-from ...core.errors import InputError, check_count, check_nonnegative, guard, is_traced
+from ...core.errors import InputError, check_count, check_nonnegative, guard, is_traced, is_transformed
 from ...core.inputs import as_floats
 from ...core.result import Quality, Result
-from ...core.status import Status
-from ...parts.endings import converged_if
+from ...core.status import Ending, Status
+from ...parts.endings import converged_if, in_chunks
 from .pairs import Rows
 
 __all__ = ["PowerRun", "check_ending", "iterate", "projected_power"]
 
 _ROUNDING = 8  # times the machine epsilon is the smallest relative change that counts as one
+_CHUNK = 50  # steps between two looks at Ctrl-C
 _MOST_STEPS = 2**31 - 1
 
 Map = Callable[[Array], Array]
@@ -55,7 +58,7 @@ class PowerRun(eqx.Module, Result):
     """What `projected_power` returns, a `Result`.
 
     **Fields:** `x`, the last point; `steps`; `change`, the length of the last step relative to that of `x`; `settled`,
-    whether that is below the tolerance; `values`, xᴴAx at the start and at `x`.
+    whether that is below the tolerance; `values`, xᴴAx at the start and at `x`; `interrupted`, by Ctrl-C.
     """
 
     x: Array
@@ -63,10 +66,12 @@ class PowerRun(eqx.Module, Result):
     change: Float[Array, ""]
     settled: Bool[Array, ""]
     values: Any = None
+    interrupted: bool = eqx.field(static=True, default=False)
 
     @property
     def status(self) -> Status:
-        return converged_if("projected_power", self.settled, self.steps)
+        otherwise = Ending.INTERRUPTED if self.interrupted else Ending.STEP_LIMIT
+        return converged_if("projected_power", self.settled, self.steps, otherwise)
 
     @property
     def warnings(self) -> tuple[str, ...]:
@@ -133,9 +138,23 @@ def check_ending(tolerance: Any, steps: Any) -> None:
 
 def iterate(product: Any, project: Any, x0: Array, shift: Any, tolerance: Any, steps: Any) -> PowerRun:
     """`projected_power` of checked arguments."""
-    maps = (fn if isinstance(fn, eqx.Module | Partial) else Partial(fn) for fn in (product, project))
-    real = trees.real_dtype(x0)
-    return _run(*maps, x0, np.asarray(shift, real), np.asarray(tolerance, real), np.int32(steps))
+    maps = [fn if isinstance(fn, eqx.Module | Partial) else Partial(fn) for fn in (product, project)]
+    numbers = [np.asarray(number, trees.real_dtype(x0)) for number in (shift, tolerance)]
+    if is_transformed():
+        return _run(*maps, x0, *numbers, np.int32(steps))
+    runs: list[PowerRun] = []
+
+    def advance(limit: int) -> tuple[bool, str]:
+        x, taken = (runs[-1].x, int(runs[-1].steps)) if runs else (x0, 0)
+        run = _run(*maps, x, *numbers, np.int32(limit - taken))
+        if runs:
+            values = np.array([np.asarray(runs[-1].values)[0], np.asarray(run.values)[1]])
+            run = dataclasses.replace(run, steps=np.int32(taken + int(run.steps)), values=values)
+        runs[:] = [run]
+        return bool(run.settled) or math.isnan(run.change), f"change {float(run.change):.2g}"
+
+    interrupted = in_chunks("projected_power", int(steps), _CHUNK, advance)
+    return dataclasses.replace(runs[-1], interrupted=interrupted)
 
 
 @jax.jit

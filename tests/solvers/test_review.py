@@ -1,0 +1,68 @@
+"""The verdict on the end of a run with a given solver."""
+
+import numpy as np
+import optax
+import pytest
+
+import fallline as fl
+from fallline.solvers.nearby import Nearby
+
+ROWS = np.random.default_rng(0).normal(size=(40, 2))
+Y = 30 * (ROWS @ [1.0, -2.0] + np.sin(np.arange(40.0)))
+YEARS = np.column_stack([2020 + 3 * ROWS[:, 0], 1e-4 * ROWS[:, 1], np.ones(40)])
+BEST = np.linalg.lstsq(YEARS, Y, rcond=0)[0]
+
+
+def in_years(w):
+    return np.mean((YEARS @ w - Y) ** 2)
+
+
+def is_least(function, x):
+    x = np.array(x, float)
+    return Nearby(function, x, function(x), 0.03 * abs(function(x))).is_least()
+
+
+def test_the_search_follows_a_valley_in_which_no_coordinate_gains():
+    stuck = np.array([0, *np.linalg.lstsq(YEARS[:, 1:], Y, rcond=0)[0]])
+    assert in_years(stuck) > 2 * in_years(BEST)
+    assert is_least(in_years, BEST)
+    assert not is_least(in_years, stuck)
+
+
+@pytest.mark.parametrize(
+    ("function", "expected"),
+    [
+        (lambda x: 1 + x @ x, True),
+        (lambda x: 1 + x[0] ** 2, True),
+        (lambda x: 1 + max(x[0], 0) + x[1] ** 2, True),
+        (lambda x: 1 + x @ x + 3 * x[0] * x[1], False),
+        (lambda x: 1 + x[0] ** 2 + 1e-9 * x[1], False),
+    ],
+    ids=["bowl", "flat", "bound", "saddle", "slight slope"],
+)
+def test_the_search_at_the_origin(function, expected):
+    assert is_least(function, [0, 0]) is expected
+
+
+def squares(w, rows):
+    return ((rows @ w - Y) ** 2).mean() / 2
+
+
+def descend(rows, rate=0.3, **options):
+    return fl.minimize(squares, np.zeros(2), fl.optimizer(optax.sgd, learning_rate=rate), args=(rows,), **options)
+
+
+@pytest.mark.slow
+def test_a_run_that_stalls_at_the_minimum_has_converged_unless_the_user_gave_the_rule():
+    assert descend(ROWS, stop=fl.gradient_norm(1e-6)).status.name == "stalled"
+    found = descend(ROWS, throw=True)
+    assert found.status.converged and not found.warnings
+    np.testing.assert_allclose(found.x, np.linalg.lstsq(ROWS, Y)[0], rtol=1e-5)
+
+
+@pytest.mark.slow
+def test_the_step_limit_is_a_success_only_near_the_minimum():
+    near, far = descend(ROWS, 0.005), descend(ROWS * [1, 1e-2])
+    assert near.status.name == far.status.name == "step limit"
+    assert near.success and not far.success
+    assert "column 1" in far.warnings[0]
