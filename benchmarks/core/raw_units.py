@@ -18,27 +18,25 @@ VERDICTS = "right", "flagged", "silently wrong"
 
 
 class Counter:
-    """A plugin of pytest that takes the place of `harness.check`, and keeps (variant, verdict) by function."""
+    """A plugin of pytest that keeps (variant, verdict) by function."""
 
     def __init__(self, is_verbose):
         self.is_verbose = is_verbose
         self.defaults, self.advised = collections.defaultdict(list), collections.defaultdict(list)
 
     def pytest_sessionstart(self):  # not earlier: conftest.py sets JAX up before it is imported
-        self.harness, self.inventory = (importlib.import_module(f"units.{name}") for name in ("harness", "inventory"))
-        self.harness.check = self.check
+        self.inventory = importlib.import_module("units.inventory")
+        importlib.import_module("units.harness").OBSERVERS.append(self.observe)
 
     def pytest_runtest_setup(self, item):
         self.item = item
 
-    def check(self, variant, call, is_right, *, only_flagged=False, needs_tuning=False, **options):
-        verdict, said = self.harness.judge(call, is_right, **options)
+    def observe(self, variant, verdict, said):
         if self.is_verbose and verdict.value != "right":
             print(f"\n{self.item.name}, {variant}: {verdict.value}: {said!r}")
         if function := self.inventory.function_of(self.item.nodeid):
             is_advised = hasattr(self.item, "callspec") and self.item.callspec.params.get("standardize")
             (self.advised if is_advised else self.defaults)[function].append((variant, verdict.value))
-        return verdict
 
     def row(self, functions):
         verdicts = [verdict for name in functions for _, verdict in self.defaults[name] + self.advised[name]]
@@ -63,7 +61,8 @@ def main(arguments):
     counter = Counter(is_verbose=bool(arguments))
     skipped = [f"--ignore={TESTS / name}" for name in ("test_harness.py", "test_inventory.py")]
     chosen = ["-s", *arguments] if arguments else [str(TESTS)]
-    if (failed := pytest.main(["-q", "-m", "", *skipped, *chosen], [counter])) or arguments:
+    failed = pytest.main(["-q", "-m", "", *skipped, *chosen], [counter])
+    if arguments or failed not in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED):
         return failed
     tuned = [name for name in sorted(counter.defaults) if counter.inventory.needs_a_step_size(name)]
     functions = sorted(counter.defaults.keys() - tuned)
@@ -79,7 +78,7 @@ def main(arguments):
         if (missed := missed_on(counter.defaults[name]))
     }
     report("not right by default", rows)
-    return 0
+    return failed
 
 
 if __name__ == "__main__":

@@ -26,6 +26,7 @@ from fallline.core.errors import InputError
 
 # What a warning or an error must mention to count as naming the cause.
 CAUSES = r"unit|scale|standardi[sz]|origin|center|outlier|extreme|precision|condition"
+OBSERVERS: list[Callable[..., None]] = []  # each sees (variant, verdict, report): the benchmark counts them
 _NARROWED = "64-bit numbers are converted"  # said of every float64 input, so it flags nothing
 
 
@@ -159,6 +160,8 @@ def check(
     `needs_tuning`: an update rule that is not expected to reach a tolerance in any units.
     """
     verdict, report = judge(call, is_right, causes=causes)
+    for observe in OBSERVERS:
+        observe(variant, verdict, report)
     assert verdict is not Verdict.SILENTLY_WRONG, f"silently wrong on {variant}: {report}"
     has_plain_units = (variant.factors, variant.shifts) == (PLAIN.factors, PLAIN.shifts)
     if variant.everyday and not needs_tuning and (has_plain_units or not only_flagged):

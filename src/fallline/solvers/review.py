@@ -18,7 +18,7 @@ from ..core.prepared import Prepared
 from ..core.problem import Problem
 from ..core.solution import Solution
 from ..core.status import Ending
-from ..parts.column_causes import causes_in
+from ..parts.column_causes import Causes, causes_in
 from ..parts.endings import ended
 from .nearby import Nearby
 
@@ -28,6 +28,7 @@ _SMALL, _ROWS = 100, 1024  # the most parameters and columns; the rows that tell
 _FEW, _LONG = 12, 500  # the most variables of a search around the final point, and the fewest steps before it
 _GAIN, _APART = 0.03, 0.1  # shares of the value: what the search may gain, and by how much a bilevel one may be off
 _NO_DERIVATIVE = (NotImplementedError, TypeError, ValueError)  # what JAX raises for a callback or a custom rule
+_ADVICE = "the solver works in these units: standardize the columns"
 _ROUNDINGS = 16  # a gain or a step of so many roundings counts as none
 _CONDITION = 100  # roundings: the least eigenvalue of a Hessian with a unit diagonal that can be trusted
 
@@ -47,10 +48,12 @@ def reviewed(found: Solution, prepared: Prepared, args: tuple, *, has_own_rule: 
             return dataclasses.replace(found, status=ended("a Newton step", Ending.CONVERGED, found.steps, cause))
     if found.status.ending is Ending.INTERRUPTED:
         return found
-    if has_own_rule and (found.status.ending is Ending.STALLED or _is_at_limit(found)):
+    causes = _causes_in_columns((getattr(prepared.declared, "data", None), args), prepared)
+    is_open = found.status.ending is Ending.STALLED or _is_at_limit(found)
+    if has_own_rule and (is_open or (found.status.converged and causes.of_units)):
         found = _searched(found, prepared.problem, prepared.x)
-    doubts = _doubts_of_columns((getattr(prepared.declared, "data", None), args), prepared)
-    return dataclasses.replace(found, warnings=(*found.warnings, *doubts))
+    doubts = [] if found.is_final or not causes.of_units else ["; ".join([*causes.of_units, _ADVICE])]
+    return dataclasses.replace(found, warnings=(*found.warnings, *causes.lasting, *doubts))
 
 
 def _is_at_limit(found: Solution) -> bool:
@@ -134,7 +137,7 @@ def _is_at_rest(x: PyTree, value: float, gradient: np.ndarray, hessian: np.ndarr
     return bool(gain <= _ROUNDINGS * eps * abs(value) + blur**2 / 2)
 
 
-def _doubts_of_columns(data: Any, prepared: Prepared) -> tuple[str, ...]:
+def _causes_in_columns(data: Any, prepared: Prepared) -> Causes:
     """Sentences on the first table among the data, if a parameter could belong to each of its columns."""
     for leaf in jax.tree.leaves(data):
         is_local = isinstance(leaf, np.ndarray) or inputs.has_foreign_arrays(leaf)
@@ -142,10 +145,8 @@ def _doubts_of_columns(data: Any, prepared: Prepared) -> tuple[str, ...]:
         shape = np.shape(leaf) if is_local else ()
         if len(shape) in (2, 3) and 1 < shape[-1] <= trees.flat_size(prepared.x) and shape[-1] < np.prod(shape[:-1]):
             rows = leaf[:: -(-int(np.prod(shape[:-1])) // _ROWS)] if hasattr(leaf, "columns") else _some_rows(leaf)
-            causes = causes_in([rows], inputs.as_unrounded_arrays, trees.real_dtype(prepared.x))
-            advice = "a solver's steps and tolerance are in these units: standardize the columns"
-            return (*causes.lasting, *([f"{'; '.join(causes.of_units)}; {advice}"] if causes.of_units else []))
-    return ()
+            return causes_in([rows], inputs.as_unrounded_arrays, trees.real_dtype(prepared.x))
+    return Causes()
 
 
 def _some_rows(table: Any) -> np.ndarray:

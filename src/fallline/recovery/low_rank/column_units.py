@@ -62,12 +62,18 @@ def as_given_or_standardized(
     found = solve(False, quiet if may_repeat else options)
     if is_traced(found.status) or found.success or found.status.ending is Ending.INTERRUPTED:
         return found
+    advice = "pass standardize=True"
     if may_repeat:
         again = solve(True, quiet)
         found = dataclasses.replace(again if again.success else found, calls=found.calls + again.calls)
-        return found.raise_for_status() if options.get("throw") else found
+        advice = "standardizing them does not help, so raise `rank` or `noise`"
+        if options.get("throw"):
+            found.raise_for_status()
+        if again.success:
+            return found
     cause = f"in these units the other columns are outweighed by {_listed(large, names)}"
-    return _warned(found, f"{argument}: {cause}; pass standardize=True")
+    message = f"{argument}: {cause}; {advice}"
+    return dataclasses.replace(found, warnings=(*found.warnings, message)) if may_repeat else _warned(found, message)
 
 
 def _listed(columns: np.ndarray, names: Any) -> str:
