@@ -107,10 +107,11 @@ def is_least(variant, run):
 )
 def test_a_regression(name):
     problem, solver = (CONVERGING | OTHERS)[name]
+    steps = 150 if name in ("rapgrad_rapdual", "target_surrogate") else 600  # these two have inner loops
     for variant in VARIANTS if name == ALWAYS[0] else FEW:
         check(
             variant,
-            lambda v=variant: fl.minimize(problem(v.given(TABLE)), np.zeros(4), solver, steps=600, key=0),
+            lambda v=variant: fl.minimize(problem(v.given(TABLE)), np.zeros(4), solver, steps=steps, key=0),
             functools.partial(is_least, variant),
             only_flagged=True,
             needs_tuning=name in OTHERS,
