@@ -20,11 +20,11 @@ _ROUND = 0.2  # the least curvature of a basis in which no valley hides, as a sh
 
 
 class Nearby:
-    """A search around `x` that ends when it gains more than `tolerance`. `calls` counts the values that it took."""
+    """A search around `x` that ends when it gains more than `tolerance`."""
 
     def __init__(self, function: Callable[[np.ndarray], float], x: np.ndarray, value: float, tolerance: float):
         self._function, self._x, self._value, self._tolerance = function, x, value, tolerance
-        self._least, self.calls = 0.0, 0
+        self._least = 0.0
 
     def is_least(self) -> bool:
         """Whether nothing was gained, in a basis that leaves no direction out."""
@@ -58,7 +58,6 @@ class Nearby:
 
     def _rise(self, step: np.ndarray) -> float:
         """By how much the function is higher after a step; infinite where it is not defined."""
-        self.calls += 1
         rise = float(np.nan_to_num(self._function(self._x + step) - self._value, nan=np.inf, posinf=np.inf))
         self._least = min(self._least, rise)
         return rise

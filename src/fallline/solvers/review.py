@@ -12,12 +12,13 @@ import numpy as np
 from jaxtyping import Array, Float, PyTree
 
 from ..core import inputs, trees
-from ..core.calls import Calls
 from ..core.errors import FalllineError, is_traced
+from ..core.oracles import Oracles
 from ..core.prepared import Prepared
 from ..core.problem import Problem
 from ..core.solution import Solution
 from ..core.status import Ending
+from ..core.stream import Stream
 from ..parts.column_causes import Causes, causes_in
 from ..parts.endings import ended
 from .nearby import Nearby
@@ -40,9 +41,12 @@ def reviewed(found: Solution, prepared: Prepared, args: tuple, *, has_own_rule: 
     """
     if is_traced((found.status, found.x)) or np.ndim(found.status.code) or trees.flat_size(prepared.x) > _SMALL:
         return found
-    if found.status.ending is Ending.STALLED and has_own_rule and _is_smooth(found, prepared.problem):
+    if isinstance(prepared.declared, Stream) or jax.process_count() > 1:
+        return found
+    # A function on the host, such as a simulation, may be costly: it gets no calls beyond those of the run.
+    may_ask = has_own_rule and not isinstance(getattr(prepared.declared, "inner", prepared.declared), Oracles)
+    if found.status.ending is Ending.STALLED and may_ask and _is_smooth(found, prepared.problem):
         x = found.state.x
-        found = dataclasses.replace(found, calls=found.calls + Calls(gradient=1, hvp=trees.flat_size(x)))
         if _is_at_rest(x, float(found.value), *_second_order(prepared.problem, x)):
             cause = "what it would gain is lost in rounding"
             return dataclasses.replace(found, status=ended("a Newton step", Ending.CONVERGED, found.steps, cause))
@@ -50,7 +54,7 @@ def reviewed(found: Solution, prepared: Prepared, args: tuple, *, has_own_rule: 
         return found
     causes = _causes_in_columns((getattr(prepared.declared, "data", None), args), prepared)
     is_open = found.status.ending is Ending.STALLED or _is_at_limit(found)
-    if has_own_rule and (is_open or (found.status.converged and causes.of_units)):
+    if may_ask and (is_open or (found.status.converged and causes.of_units)):
         found = _searched(found, prepared.problem, prepared.x)
     doubts = [] if found.is_final or not causes.of_units else ["; ".join([*causes.of_units, _ADVICE])]
     return dataclasses.replace(found, warnings=(*found.warnings, *causes.lasting, *doubts))
@@ -84,7 +88,7 @@ def _searched(found: Solution, problem: Any, x0: PyTree) -> Solution:
         is_final = tolerance > 0 and abs(value - final) <= _APART * abs(value) and search.is_least()
     except (*_NO_DERIVATIVE, FalllineError, jax.errors.JaxRuntimeError):  # a function may fail where no step has been
         return found
-    return dataclasses.replace(found, calls=found.calls + Calls(value=2 + search.calls), is_final=is_final)
+    return dataclasses.replace(found, is_final=is_final)
 
 
 def _flat(x: PyTree) -> np.ndarray:
