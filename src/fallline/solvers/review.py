@@ -53,10 +53,10 @@ def reviewed(found: Solution, prepared: Prepared, args: tuple, *, has_own_rule: 
     if found.status.ending is Ending.INTERRUPTED:
         return found
     causes = _causes_in_columns((getattr(prepared.declared, "data", None), args), prepared)
-    is_open = found.status.ending is Ending.STALLED or _is_at_limit(found)
-    if may_ask and (is_open or (found.status.converged and causes.of_units)):
+    if may_ask and (found.status.ending is Ending.STALLED or _is_at_limit(found)):
         found = _searched(found, prepared.problem, prepared.x)
-    doubts = [] if found.is_final or not causes.of_units else ["; ".join([*causes.of_units, _ADVICE])]
+    # Also after a success: in a narrow valley with kinks, a solver and the search can both end too early.
+    doubts = ["; ".join([*causes.of_units, _ADVICE])] if causes.of_units else []
     return dataclasses.replace(found, warnings=(*found.warnings, *causes.lasting, *doubts))
 
 
