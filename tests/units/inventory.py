@@ -60,9 +60,6 @@ def needs_a_step_size(function):
     """Whether a function has no default for its step size, so that it cannot be called with default options."""
     subpackage, name = function.split(".")
     parameters = inspect.signature(getattr(importlib.import_module(f"fallline.{subpackage}"), name)).parameters
-    first = next(iter(parameters.values()))
+    required = {key for key, parameter in parameters.items() if parameter.default is parameter.empty}
     # These two have None in the place of a step size that follows from constants, which must then be given.
-    return (first.name in ("step_size", "learning_rate") and first.default is first.empty) or name in BY_CONSTANTS
-
-
-BY_CONSTANTS = "last_iterate", "mem_sgd"
+    return bool(required & {"step_size", "learning_rate"}) or name in ("last_iterate", "mem_sgd")
