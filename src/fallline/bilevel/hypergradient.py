@@ -56,7 +56,7 @@ def reference_hypergradient(
         return _hypergradient(problem, x, y, active, _FLAT if trees.real_dtype(y) == jnp.float64 else _ROUGH, 0.0)
     with contextlib.suppress(TypeError), jax.enable_x64(True):  # some functions take 32 bits only
         wide = jax.tree.map(lambda a: np.asarray(a, np.float64), (x, y))
-        return trees.cast_like(_hypergradient(problem, *wide, active, _FLAT, _ROUGH), x)
+        return trees.cast_like(_hypergradient(problem, wide[0], wide[1], active, _FLAT, _ROUGH), x)
     return _hypergradient(problem, x, y, active, _ROUGH, 0.0)
 
 

@@ -222,7 +222,7 @@ class Convotron(Solver):
     def step(self, problem: Any, state: ConvotronState, *, key: Array | None) -> ConvotronState:
         eta = self.step_size * 2 * len(problem.places) / (1 + problem.leak)
 
-        def scaled(pull: Array) -> Array:
+        def scaled(pull: Any) -> Array:
             if not self.preconditions:
                 return eta / problem.largest * pull
             whitened = jnp.matmul(pull.ravel(), problem.root, precision="highest")

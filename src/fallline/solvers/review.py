@@ -146,7 +146,7 @@ def _causes_in_columns(data: Any, prepared: Prepared) -> Causes:
     for leaf in jax.tree.leaves(data):
         is_local = isinstance(leaf, np.ndarray) or inputs.has_foreign_arrays(leaf)
         is_local |= isinstance(leaf, jax.Array) and not is_traced(leaf) and len(leaf.devices()) == 1
-        shape = np.shape(leaf) if is_local else ()
+        shape: Any = np.shape(leaf) if is_local else ()
         if len(shape) in (2, 3) and 1 < shape[-1] <= trees.flat_size(prepared.x) and shape[-1] < np.prod(shape[:-1]):
             rows = leaf[:: -(-int(np.prod(shape[:-1])) // _ROWS)] if hasattr(leaf, "columns") else _some_rows(leaf)
             return causes_in([rows], inputs.as_unrounded_arrays, trees.real_dtype(prepared.x))

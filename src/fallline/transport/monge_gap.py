@@ -252,7 +252,7 @@ def _frame(x: np.ndarray, y: np.ndarray, power: float, form: str, on_sphere: boo
         # The network and the fit see each coordinate in its own unit; the cost keeps those that were given.
         scales = column_scales(both)
         own = np.where(scales.constant, 1, scales.scale / np.sqrt(np.mean(scales.scale[~scales.constant] ** 2)))
-        spreads = tuple((spread * own).astype(x.dtype) for spread in spreads)
+        spreads = (spreads[0] * own).astype(x.dtype), (spreads[1] * own).astype(x.dtype)
     return Frame(jnp.asarray(source), jnp.asarray(target), spreads, power, form, on_sphere)
 
 

@@ -72,7 +72,7 @@ def sinkhorn(
         (u, v, taken), interrupted = found, False
     else:
         u, v, taken, interrupted = _in_chunks(kernel, a, b, begin, limit, int(steps), size)
-    ending = {"tolerance": limit, "steps": taken, "interrupted": interrupted}
+    ending: dict[str, Any] = {"tolerance": limit, "steps": taken, "interrupted": interrupted}
     return Plan(kernel, *follow(kernel, a, b, u, v), a, b, eta, **ending)
 
 

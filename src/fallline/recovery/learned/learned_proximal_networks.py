@@ -284,7 +284,7 @@ def learned_proximal_networks(
             break
     off = np.asarray(_gradients(network, held[1])) - held[0]
     error = spread * float(np.sqrt(np.mean(off**2)))
-    figures = (units * figure for figure in (center, spread, float(noise), error))
+    figures = units * center, units * spread, units * float(noise), units * error
     return LearnedProximal(network, *figures, shape, ending, taken, warnings)
 
 
