@@ -62,4 +62,5 @@ def needs_a_step_size(function):
     parameters = inspect.signature(getattr(importlib.import_module(f"fallline.{subpackage}"), name)).parameters
     required = {key for key, parameter in parameters.items() if parameter.default is parameter.empty}
     # These two have None in the place of a step size that follows from constants, which must then be given.
-    return bool(required & {"step_size", "learning_rate"}) or name in ("last_iterate", "mem_sgd")
+    is_probe = name == "dynamical_stability"  # its step size is what it is asked about
+    return (bool(required & {"step_size", "learning_rate"}) and not is_probe) or name in ("last_iterate", "mem_sgd")
