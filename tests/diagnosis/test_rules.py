@@ -120,6 +120,10 @@ CASES = {
     "large inputs": ({"data": LARGE_INPUTS, "remedies": {STANDARDIZED: 0.3}}, ["badly scaled inputs"]),
     "large inputs that the model scales": ({"data": LARGE_INPUTS, "remedies": {STANDARDIZED: 0.9}}, []),
     "large weights": ({"size": 20, "remedies": {RESCALED: 0.2}}, [START]),
+    "large weights, and a higher rate does as well": (
+        {"losses": CREEPING, "size": 13, "remedies": {RESCALED: 0.71}},
+        [LOW],
+    ),
     "large weights that are better than small ones": ({"size": 20, "remedies": {RESCALED: 0.6}}, []),
     "weights made large by the steps": ({"losses": JUMPY, "size": 9, "moved": 2, "remedies": {RESCALED: 0.2}}, [HIGH]),
     "idle layers that matter": ({"idle": True, "remedies": {UPDATED: 0.3}}, ["no update"]),

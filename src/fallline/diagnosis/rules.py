@@ -17,6 +17,7 @@ from .batches import UNEVEN, unevenness
 from .evidence import (
     AS_IT_IS,
     DRIFT,
+    FASTER,
     KILLED,
     LITTLE,
     LOWER,
@@ -79,6 +80,9 @@ def causes(found: Diagnosis, training: Training) -> list[Finding]:
     is_damaged = layer.dead >= KILLED / 2 * layer.units or found.loss.value >= found.uninformed
     harm = large + decayed if is_damaged else decayed + large
     small = [] if large else slow(found)  # what large steps have damaged, larger ones may move faster: no advice
+    # Before a normalization, smaller weights only act as a higher rate. That remedy keeps pretrained weights.
+    if start and small and found.trials[FASTER].loss.value <= found.trials[RESCALED].loss.value:
+        start = []
     return [*first, *_no_update(found, training), *start, *harm, *small, *_saddle(found, training)]
 
 
