@@ -52,6 +52,7 @@ from .local import ClientOptions, FedAvg, Visit, settings
 
 __all__ = ["ferret"]
 
+_SMALL_NOISE = 0.03  # relative to the norm of the model
 _MEMORY = 0.7  # of the running means of a and c
 
 
@@ -100,15 +101,11 @@ class Ferret(FedAvg):
         else:
             slope, curvature = shape = _MEMORY * server.shape + (1 - _MEMORY) * measured
             best = jnp.where(slope > 0, slope / (slope + jnp.maximum(curvature, 0)), 0)
-            size = (1 - self.momentum) * jnp.minimum(best, self.longest_step(x))
+            size = (1 - self.momentum) * best
         update = Update(seed, budget, coefficients, jnp.asarray(size, coefficients.dtype))
         x, velocity = self.replay(x, server.velocity, update)
         norms = norms if self.blockwise else server.norms
         return x, Server(server.seed, norms, velocity, shape, server.version + 1, update)
-
-    def longest_step(self, x: PyTree) -> float:
-        """The η_s for which a step with its noise is twice as long as FedAvg's."""
-        return min(1.0, 2 * math.sqrt(self.directions / (self.directions + trees.flat_size(x))))
 
     def update_log(self, server: PyTree) -> UpdateLog:
         return UpdateLog(server.version, server.update, server.velocity)
@@ -132,17 +129,24 @@ class Ferret(FedAvg):
         return reply._replace(message=(reply.message, measured), calls=reply.calls + Calls(local_gradient=3)), y
 
     def probe(self, visit: Visit, blocks: list[Array], batch: Batch, key: Array) -> Float[Array, " 2"]:
-        """a, and c from a central difference along noise that is as large as that of the longest step."""
-        x, length = visit.x, self.longest_step(visit.x)
-        scales = [length * trees.norm(block) * jnp.sqrt(3 / k) for block, k in zip(blocks, visit.told[1], strict=True)]
+        """a, and c from a central difference along the noise of the longest step; c allows no longer one."""
+        x = visit.x
+        scales = [trees.norm(block) * jnp.sqrt(3 / k) for block, k in zip(blocks, visit.told[1], strict=True)]
         noise = jnp.concatenate([scale * direction(key, l, blocks[l]) for l, scale in enumerate(scales)])
+        length = self.longest_step(x, trees.norm(noise))
 
         def at(sign: Array) -> tuple[Array, Array]:
-            value, gradient = visit.client.gradient(trees.unflatten(trees.flatten(x) + sign * noise, x), batch)
+            value, gradient = visit.client.gradient(trees.unflatten(trees.flatten(x) + sign * length * noise, x), batch)
             return value, jnp.vdot(trees.flatten(gradient), jnp.concatenate(blocks), precision="highest")
 
         values, slopes = jax.lax.map(at, jnp.array([0, -1, 1], noise.dtype))
-        return jnp.stack([-slopes[0], (values[1] + values[2] - 2 * values[0]) / length**2])
+        slope, curvature = -slopes[0], (values[1] + values[2] - 2 * values[0]) / length**2
+        return jnp.stack([slope, jnp.maximum(curvature, slope * (1 / length - 1))])
+
+    def longest_step(self, x: PyTree, noise: Array) -> Array:
+        """The η_s up to which the noise is twice as long as FedAvg's step, or else small beside the model."""
+        twice = 2 * math.sqrt(self.directions / (self.directions + trees.flat_size(x)))
+        return jnp.clip(_SMALL_NOISE * trees.norm(x) / jnp.where(noise > 0, noise, 1), min(twice, 1), 1)
 
     def report(self, visit: Visit, y: PyTree) -> tuple[PyTree, PyTree]:
         blocks = self.blocks(optax.tree.sub(y, visit.x))
@@ -183,7 +187,8 @@ def ferret(
     **Arguments:**
     - `directions`: K, the numbers that a client sends and receives in a round, besides a few for each block.
     - `server_step_size`: η_s, a number or a schedule. By default it is measured in every round, for three more
-      gradients on each client, and is at most (1 − β) min(1, 2 √(K/(K + d))).
+      gradients on each client. It is at most 1 − β, and its noise is at most twice FedAvg's step or 3% of the
+      model's norm, whichever is more.
     - `momentum`: β, at least 0 and below 1.
     - `blockwise`: whether each array of the model has directions of its own.
     - `redrawn`: False keeps the first round's directions, so that the model stays in their span.
