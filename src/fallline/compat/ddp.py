@@ -26,8 +26,9 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from ..core.errors import InputError, check_count, check_fraction
+from ..core.errors import InputError, check_fraction
 from ..core.models.tensors import as_tensor, pytorch
+from ..core.setup import check_key
 from ..distributed.aggregators import Aggregator, Majority, Mean
 from ..distributed.codecs import Codec, Signs, TopK
 from ..distributed.feedback import ErrorFeedback
@@ -106,12 +107,12 @@ class CompressionHook:
         aggregator: Aggregator,
         downlink: Link | None,
         beta: float | None = None,
-        seed: int = 0,
+        key: Array | int = 0,
     ):
         torch = self._torch = pytorch()
         if not isinstance(model, torch.nn.parallel.DistributedDataParallel):
             raise InputError("model", type(model).__name__, "a torch.nn.parallel.DistributedDataParallel")
-        check_count("seed", seed, 0)
+        key = check_key(key, "a random codec")
         self._group, self._places, self._size = model.process_group, dict[Any, slice](), 0
         for name, p in model.module.named_parameters():
             if p.is_complex():
@@ -126,7 +127,7 @@ class CompressionHook:
         self._gradient, self._waiting = torch.zeros(blocks * piece, dtype=torch.float32, device="cpu"), list[Any]()
         self._up = jnp.zeros((blocks, piece), jnp.float32)
         self._down = jnp.zeros(piece, jnp.float32) if isinstance(downlink, ErrorFeedback) else None
-        self._key, self.steps, self.bytes_sent = jax.random.fold_in(jax.random.key(seed), self._rank), 0, 0
+        self._key, self.steps, self.bytes_sent = jax.random.fold_in(key, self._rank), 0, 0
         model.register_comm_hook(None, lambda _, bucket: self._on_bucket(bucket))
 
     def state_dict(self) -> dict[str, Any]:
@@ -215,10 +216,10 @@ def top_k(model: Any, density: float = 0.01) -> CompressionHook:
     return CompressionHook(model, ErrorFeedback(TopK(density=density)), Mean(), None)
 
 
-def double_squeeze(model: Any, codec: Codec | None = None, *, seed: int = 0) -> CompressionHook:
+def double_squeeze(model: Any, codec: Codec | None = None, *, key: Array | int = 0) -> CompressionHook:
     """DoubleSqueeze: compression with error feedback in both directions; see `fallline.distributed.double_squeeze`.
 
-    **Arguments:** `codec` — one of `fallline.distributed`, by default `Signs("l2")`; `seed` — for a random codec.
+    **Arguments:** `codec` — one of `fallline.distributed`, by default `Signs("l2")`; `key` — for a random codec.
     """
     feedback = ErrorFeedback(Signs("l2") if codec is None else codec)
-    return CompressionHook(model, feedback, Mean(), feedback, seed=seed)
+    return CompressionHook(model, feedback, Mean(), feedback, key=key)

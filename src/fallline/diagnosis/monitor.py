@@ -1,4 +1,4 @@
-"""`Monitor` watches a training for a small share of its time: noise, curvature, and the rate against the edge."""
+"""`Monitor` watches a training for a small fraction of its time: noise, curvature, and the rate against the edge."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ class Monitor:
 
     @property
     def overhead(self) -> float:
-        """The share of the time since the start that was spent on measurements, without compiling."""
+        """The fraction of the time since the start that was spent on measurements, without compiling."""
         return self._spent / max(time.perf_counter() - self._began - self.compiling, 1e-9)
 
     def __call__(self, model: PyTree, optimizer_state: Any = None, batch: Any = None) -> None:

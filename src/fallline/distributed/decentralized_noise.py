@@ -27,7 +27,7 @@ Departures: the placements and sizes of the noise are a reconstruction that was 
 averaging has the iterates of that protocol and counts its averagings, but saves no bytes here: the server hears the
 mean of the models in every round.
 
-Use it where learners with few examples and many wrong labels learn these by heart between two averagings. Elsewhere
+Use it where learners with few examples and many wrong labels memorize these between two averagings. Elsewhere
 expect no gain. With a `scale` of your own, center the inputs: otherwise the noise did harm. The serial baseline is
 this method with `scale=0` on one client that has all rows.
 """

@@ -32,8 +32,8 @@ is asked for. The privacy does not cover:
 - the server, unless `noise_by="each"`, which is the default on real machines. A node then answers each round of a run
   once, but it joins any new run that the server begins.
 
-Departures: the result is the last iterate. The account is exact for K = 1. The noise of the local steps is a
-reconstruction; they clip with C₂, and their account assumes that the same client is chosen every time. The gradients of
+Departures: the result is the last iterate. The accounting is exact for K = 1. The noise of the local steps is a
+reconstruction; they clip with C₂, and the accounting assumes that the same client is chosen every time. The gradients of
 single examples count as `local_gradient`s, one for as many rows as a batch has.
 
 Use it for tens of thousands of noisy examples and a small model, and try `restart=1` first: in our experiment DIFF2
@@ -292,7 +292,7 @@ def diff2(
     - `rounds`: R, over which ε is spread; after them the model stays. By default those of `train`, and 100 elsewhere.
     - `restart`: T, by default R/4; `restart_share`: the restarts' part of the budget Σ 1/z², in (0, 1).
     - `local_steps`: K. If it is above 1, the rounds alone get the noise for 0.8 ε, and the local steps what is left.
-    - `sampled`: the share of its rows that the client draws for a local step, without replacement, in (0, 1).
+    - `sampled`: the fraction of its rows that the client draws for a local step, without replacement, in (0, 1).
     - `noise_by`: the `"server"`, the default in a simulation; the `"clients"`, each of whom adds a part; or `"each"`
       client all that its own reply needs, the default on Flower. For P equal clients that is √P times as much noise.
     - `accountant`: `"exact"`, or `"zcdp"`, which adds more noise than ε needs.

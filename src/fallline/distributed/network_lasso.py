@@ -30,7 +30,7 @@ of steps on their problems, and what remains of these counts as a residual. At t
 the mean of their models, so that these are equal bit for bit. On a mesh, each device solves the problems of
 its own nodes, and all receive the models and update every edge.
 
-Use it where each owner has too few rows for a model of their own, the owners fall into unknown groups, and the graph
+Use it where each node has too few rows for a model of its own, the nodes fall into unknown groups, and the graph
 mostly joins those of one group. It keeps four vectors of the size of a model for each edge.
 The penalty measures all coordinates in one unit, so the units of the features are part of the problem: a warning names
 those that decide it, and `standardize=True` evens them out. For up to 200 parameters, a run has converged only if no

@@ -70,7 +70,7 @@ def linear_loss(kind: str = "squared", *, ridge: float | None = None, outliers: 
       `"one-class"`, b + max(0, −s)/ν, for data `X`: a support vector machine that gives unusual rows a negative score.
       For a Gaussian kernel pass the rows through `fallline.federated.fourier.fourier_features`.
     - `ridge`: each loss has `ridge`/2 ‖w‖² added. By default 1 for one class, 0 for squares, and 0.01 for the others.
-    - `outliers`: ν in (0, 1], about the share of the training rows that get a negative score.
+    - `outliers`: ν in (0, 1], about the fraction of the training rows that get a negative score.
 
     **Raises:** `InputError` for an unknown kind or a number out of range; the loss raises it for other shapes.
     """

@@ -67,7 +67,7 @@ def topk_sparsified(
 
     **Arguments:**
     - `step_size`: α_t, a number or a schedule `round -> number`, applied before the selection.
-    - `k`, `density`: K, or its share of all entries (at least one entry is sent); by default 1%.
+    - `k`, `density`: K, or its fraction of all entries (at least one entry is sent); by default 1%.
     - `options`: channel, attack, reads and blocks, as for `Round`.
 
     **Raises:** `InputError` for a step size that is not positive, for an invalid K, and as `Round` does.

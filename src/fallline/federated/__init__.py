@@ -1,4 +1,4 @@
-"""Train one model on data that stay with their owners: `train(loss, x0, clients, method)`."""
+"""Train one model on data that stay with the clients: `train(loss, x0, clients, method)`."""
 
 from .clients import Clients, dirichlet_split
 from .fed_adversarial import fed_adversarial

@@ -197,7 +197,7 @@ def fed_curricula(
     - `order`: of the examples: easy first (`"curriculum"`), hard first (`"anti"`), `"random"`, or all at once
       (`"vanilla"`). `client_order`: the same for the clients, if the base method samples some.
     - `pacing`: `"linear"`, `"quadratic"`, `"root"`, `"step"`, `"exponential"` or `"logarithmic"`.
-    - `until`: a, the share of the steps after which all are in; `initial`: b, the share that is in at first.
+    - `until`: a, the fraction of the steps after which all are in; `initial`: b, the fraction that is in at first.
     - `rounds`: T, for an order of clients; `train` puts in its own.
 
     **Raises:** `InputError` for an unknown name, a number out of range, or an order of clients who are all sampled.

@@ -53,7 +53,7 @@ def fed_zo(
     - `step_size`, `options`: as for `fed_avg`, which names the errors too; the optimizer is Adam by default.
 
     Step size and μ are 0.01 by default. If neither they nor an optimizer are given, `train` takes them in variables
-    that it measures from values alone.
+    that it measures without derivatives.
 
     **Source:** W. Fang and others, *Communication-Efficient Stochastic Zeroth-Order Optimization for Federated
     Learning*, 2022 (arXiv 2201.09531), with the directions and the optimizer that the authors of FZooS gave it.

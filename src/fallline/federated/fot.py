@@ -164,7 +164,7 @@ def fot(
 
     **Arguments:**
     - `after`: the result of the task before this one; its layers are found in the loss by themselves.
-    - `threshold`: ε, the share of the inputs' energy to protect, above 0 and at most 1; `increment` is added to it for
+    - `threshold`: ε, the fraction of the inputs' energy to protect, in (0, 1]; `increment` is added to it for
       each task that is done. By default the inputs' mean is protected, and 0.95 of their variance.
     - `sketch_size`: s, the columns of Ω and the most directions that a task adds; by default a layer's inputs.
     - `step_size`, `options`: as for `fed_avg`. All tasks are trained in the variables of the first.

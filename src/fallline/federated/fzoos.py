@@ -187,7 +187,7 @@ def fzoos(
     - `lower`, `upper`: bounds on every variable; no query is made outside.
 
     The step size is 0.01 by default, and `scale` 1. If neither they nor bounds are given, `train` takes them in
-    variables that it measures from values alone, 4 d + 2 of them for d parameters. As many and 16 test the result.
+    variables that it measures from 4 d + 2 values for d parameters. As many and 16 test the result.
 
     **Raises:** `InputError` for a number out of range.
 

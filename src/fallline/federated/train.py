@@ -56,7 +56,7 @@ def train(
     statistics: str = "averaged",
     **options: Unpack[LoopOptions],
 ) -> Trained:
-    """Train a model on data that stay with their owners, simulated on one device.
+    """Train a model on data that stay with the clients, simulated on one device.
 
     **Arguments:**
     - `loss`: `loss(x, batch) -> losses` of shape `(rows of the batch,)`. With a third parameter `key` it gets a new key
@@ -70,7 +70,7 @@ def train(
     - `rounds`: the step limit.
     - `batch_size`: the examples that a client draws for a gradient, with replacement; None for all of them.
       Loaders make their own batches.
-    - `held_out`: the share of each client's rows that is kept for testing, the same rows for every key; or a list like
+    - `held_out`: the fraction of each client's rows that is kept for testing, the same rows for every key; or a list like
       `clients` with rows for testing. By default 0.2, and nothing for loaders, which take no share.
     - `weights`: as for `Clients`. By default `"size"`, or `"equal"` for methods that know no weights.
     - `key`: of `jax.random`, or a seed. By default 0; for a private method, a secret one from the operating system.
