@@ -33,7 +33,7 @@ is asked for. The privacy does not cover:
   once, but it joins any new run that the server begins.
 
 Departures: the result is the last iterate. The accounting is exact for K = 1. The noise of the local steps is a
-reconstruction; they clip with C₂, and the accounting assumes that the same client is chosen every time. The gradients of
+reconstruction; they clip with C₂, and their ε assumes that the same client is chosen every time. The gradients of
 single examples count as `local_gradient`s, one for as many rows as a batch has.
 
 Use it for tens of thousands of noisy examples and a small model, and try `restart=1` first: in our experiment DIFF2

@@ -122,7 +122,7 @@ class UnreliableNetwork(Replicated):
 
 
 class Mixing(NamedTuple):
-    """α₁, α₂ and β = α₁ − α₂, the fraction of the replicas' squared disagreement that is expected to survive a round."""
+    """α₁, α₂ and β = α₁ − α₂, the fraction of the replicas' squared disagreement expected to survive a round."""
 
     alpha_1: float
     alpha_2: float

@@ -70,8 +70,8 @@ def train(
     - `rounds`: the step limit.
     - `batch_size`: the examples that a client draws for a gradient, with replacement; None for all of them.
       Loaders make their own batches.
-    - `held_out`: the fraction of each client's rows that is kept for testing, the same rows for every key; or a list like
-      `clients` with rows for testing. By default 0.2, and nothing for loaders, which take no share.
+    - `held_out`: the fraction of each client's rows kept for testing, the same rows for every key; or a list like
+      `clients` with rows for testing. By default 0.2, and nothing for loaders, which take no fraction.
     - `weights`: as for `Clients`. By default `"size"`, or `"equal"` for methods that know no weights.
     - `key`: of `jax.random`, or a seed. By default 0; for a private method, a secret one from the operating system.
     - `evaluate`: whether losses are computed, for the history and on the held-out rows. By default they are, except
