@@ -66,3 +66,11 @@ def test_the_step_limit_is_a_success_only_near_the_minimum():
     assert near.status.name == far.status.name == "step limit"
     assert near.success and not far.success
     assert "column 1" in far.warnings[0]
+
+
+def test_a_large_constant_and_a_poor_start_do_not_excuse_a_run_that_is_still_falling():
+    def valley(x):
+        return 1e4 * x[0] ** 2 + (x[1] - 5) ** 2 + 1000
+
+    found = fl.minimize(valley, np.float32([1, 0]), fl.optimizer(optax.sgd, learning_rate=2e-5))
+    assert found.x[1] < 1 and not found.success

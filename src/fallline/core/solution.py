@@ -42,8 +42,8 @@ class Solution(eqx.Module, Result):
     - `derivatives`: in words, how the default solver has computed them.
     - `lanes`: for a sweep, a label for each solver.
     - `minima`: for a multistart run, the certificates of the distinct minima, the lowest first.
-    - `is_final`: for a small run that reached no tolerance, whether a search around `x` gained less than 3%; None
-      without such a search.
+    - `is_final`: for a small run that reached no tolerance, whether a search around `x` gained less than 3% of the
+      value, and little beside the run's late changes; None without such a search.
     - `success`: whether the run converged or `is_final`; `warnings`: reasons why `x` may be unreliable; `quality`: the
       final and initial value.
     """

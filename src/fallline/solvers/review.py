@@ -28,6 +28,7 @@ __all__ = ["reviewed"]
 _SMALL, _ROWS = 100, 1024  # the most parameters and columns; the rows that tell the units of a column
 _FEW, _LONG = 12, 500  # the most variables of a search around the final point, and the fewest steps before it
 _GAIN, _APART = 0.03, 0.1  # shares of the value: what the search may gain, and by how much a bilevel one may be off
+_RISES, _FALLS, _TINY = 10, 0.25, 1e-4  # what may be gained: in late rises, late falls, or in a value that is at rest
 _NO_DERIVATIVE = (NotImplementedError, TypeError, ValueError)  # what JAX raises for a callback or a custom rule
 _ADVICE = "the solver works in these units: standardize the columns"
 _ROUNDINGS = 16  # a gain or a step of so many roundings counts as none
@@ -66,7 +67,10 @@ def _is_at_limit(found: Solution) -> bool:
 
 
 def _searched(found: Solution, problem: Any, x0: PyTree) -> Solution:
-    """With `is_final` if a search around the final point gains less than 3% of the value and of its fall."""
+    """With `is_final` if a search around the final point gains less than 3% of the value and of its fall.
+
+    A large constant or a poor start makes these large, so the gain must also be small beside the run's late changes.
+    """
     is_plain = set(found.measures) <= {"value", "gradient_norm"} and not getattr(problem, "noisy", False)
     if "value" not in found.measures or "value" not in problem.oracles or not _is_real(found.state.x):
         return found
@@ -83,12 +87,20 @@ def _searched(found: Solution, problem: Any, x0: PyTree) -> Solution:
 
     try:
         first = float(_of_flat(jax.tree_util.Partial(_value, problem), x0, _flat(x0)))
-        tolerance = _GAIN * min(abs(final), first - final)
+        tolerance = min(_GAIN * min(abs(final), first - final), _late_change(found) + _TINY * abs(final))
         search = Nearby(at, flat.astype(np.float64), value := at(flat), tolerance)
         is_final = tolerance > 0 and abs(value - final) <= _APART * abs(value) and search.is_least()
     except (*_NO_DERIVATIVE, FalllineError, jax.errors.JaxRuntimeError):  # a function may fail where no step has been
         return found
     return dataclasses.replace(found, is_final=is_final)
+
+
+def _late_change(found: Solution) -> float:
+    """A gain that is lost in the noise of the second half of the run, or is small beside its progress."""
+    values = np.asarray(found.history.get("value", [0.0]), np.float64)
+    values = values[len(values) // 2 :]
+    rise = np.nanmax(values - np.fmin.accumulate(values), initial=0)
+    return float(_RISES * rise + _FALLS * np.fmax(values[0] - values[-1], 0))
 
 
 def _flat(x: PyTree) -> np.ndarray:
