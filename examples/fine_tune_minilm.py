@@ -103,8 +103,8 @@ def draw(curves, found, accuracies, recovered):
     figure, (left, middle, right) = plt.subplots(1, 3, figsize=(11.5, 3.3), layout="constrained")
     for (label, values), color in zip(curves.items(), ("C3", "C0"), strict=True):
         left.plot(range(1, len(values) + 1), values, color, label=label)
-    left.set(title="Training", xlabel="step", ylabel="loss of the batch", ylim=(0, None))
-    left.legend(frameon=False, loc="lower left")
+    left.set(title="Training", xlabel="step", ylabel="loss of the batch", ylim=(0, 2))
+    left.legend(frameon=False, loc="upper left", fontsize="small")
     names, losses = list(found.trials), np.array([trial.loss for trial in found.trials.values()])
     middle.errorbar(losses[:, 0], names, xerr=losses[:, 1], fmt="o", color="C3")
     middle.axvline(np.log(4), color="0.5", linestyle=":")

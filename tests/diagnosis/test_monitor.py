@@ -42,6 +42,19 @@ def test_it_finds_curvature_and_rate_and_its_page_survives_a_restart(tmp_path, x
     assert "largest stable one" in (tmp_path / "index.html").read_text()
 
 
+def test_a_large_negative_eigenvalue_does_not_hide_the_largest_one(x64):
+    def saddle(x, batch):
+        return 0.5 * jnp.sum(jnp.array([-40.0, 1.0, 25.0]) * (x - batch.mean(axis=0)) ** 2)
+
+    update, x = optax.sgd(0.01), np.ones(3)
+    monitor = fl.Monitor(saddle, update, share=0.9)
+    while len(monitor.rows) < 15:
+        for batch in batches(10):
+            monitor(x, update.init(x), batch)
+    assert monitor.rows[-1]["curvature"] == pytest.approx(25, rel=1e-3)
+    assert monitor.rows[-1]["edge"] == pytest.approx(0.01 * 25 / 2, rel=1e-2)
+
+
 @pytest.mark.slow
 def test_noise_over_slope_is_that_of_the_batches(x64):
     monitor, x = fl.Monitor(loss, share=0.99), np.full(3, 10.0)

@@ -87,6 +87,7 @@ class Monitor:
         self._response: Response | None = None
         self._size = 0
         self._directions: dict[str, Any] = {}
+        self._shifts: dict[str, float] = {}
         self.rows: list[dict[str, float]] = []
 
     @property
@@ -165,19 +166,23 @@ class Monitor:
             row["curvature"] = self._power("curvature", training, product, jnp.ones(()))
             if (response := self._response) is not None and bool(response.is_linear):
                 sharpness = self._power("edge", training, product, jnp.sqrt(response.rates))
-                row["edge"] = sharpness * float(response.alternating) / 2
+                row["edge"] = max(sharpness, 0.0) * float(response.alternating) / 2
         return row
 
     def _power(self, name: str, training: Training, product: Callable[[Any], Any], scale: Any) -> float:
-        """One step of the power method, and some at first, for the Hessian between two diagonal matrices."""
-        v, steps, value = self._directions.get(name), 1, jnp.zeros(())
+        """One step of the power method, and some at first, for the Hessian between two diagonal matrices.
+
+        Where a negative eigenvalue is the largest in magnitude, the spectrum is shifted upward from then on.
+        """
+        v, steps, shift, value = self._directions.get(name), 1, self._shifts.get(name, 0.0), 0.0
         if v is None or v.size != training.size:
             v, steps = np.random.default_rng(0).standard_normal(training.size, np.float32), _FIRST
             v = jnp.asarray(v / np.linalg.norm(v), jax.dtypes.canonicalize_dtype(training.dtype))
         for _ in range(steps):
-            v, value = _turned(v, scale, product(scale * v))
-        self._directions[name] = v
-        return float(value)
+            v, quotient = _turned(v, scale, product(scale * v), shift)
+            shift = max(shift, -(value := float(quotient)))
+        self._directions[name], self._shifts[name] = v, shift
+        return value
 
 
 @jax.jit
@@ -187,12 +192,12 @@ def _scatter(first: Array, second: Array) -> tuple[Array, Array]:
 
 
 @jax.jit
-def _turned(v: Array, scale: Array, image: Array) -> tuple[Array, Array]:
+def _turned(v: Array, scale: Array, image: Array, shift: Any) -> tuple[Array, Array]:
     """The next vector, and the present one's Rayleigh quotient."""
     image = scale * image
-    size = jnp.linalg.norm(image)
+    size = jnp.linalg.norm(shifted := image + shift * v)
     turns = (size > 0) & jnp.isfinite(size)
-    return jnp.where(turns, image / jnp.where(turns, size, 1), v), jnp.vdot(v, image)
+    return jnp.where(turns, shifted / jnp.where(turns, size, 1), v), jnp.vdot(v, image)
 
 
 def _is_finite(tree: PyTree) -> bool:
