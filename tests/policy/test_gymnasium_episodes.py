@@ -63,6 +63,11 @@ def test_episodes_that_share_their_seed_and_first_actions_stay_apart():
     np.testing.assert_array_equal(together[2], played(environment, actions[2], key).observations)
 
 
+def test_the_time_limit_of_an_unregistered_environment_is_the_horizon():
+    own = type(gym.make("CartPole-v1").unwrapped)()
+    assert as_environment(gym.wrappers.TimeLimit(own, 15)).horizon == 15
+
+
 @pytest.mark.slow
 def test_a_policy_learns_and_resumes(tmp_path):
     def train(steps, **options):

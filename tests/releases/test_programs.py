@@ -323,6 +323,17 @@ def test_renamed_keywords_give_the_same_results():
     np.testing.assert_array_equal(begun.x, gradient)
 
 
+def test_old_keywords_pass_through_other_libraries():
+    with deprecated("Box(lower=...)", "sgld(key=...)"):
+        box = dataclasses.replace(fl.constrained.Box(0.0, 1.0), low=-1.0)
+        injected = optax.inject_hyperparams(fl.inference.sgld, static_args=("seed",))
+        updates = [injected(0.1, 1.0, seed=seed) for seed in (3, jax.random.key(3))]
+    assert (box.lower, box.upper) == (-1.0, 1.0)
+    x, plain = jnp.ones(3), fl.inference.sgld(0.1, 1.0, key=3)
+    for update in updates:
+        assert update.init(x).inner_state.key == plain.init(x).key
+
+
 def test_a_box_is_two_bounds():
     with deprecated("adversarial(lower=..., upper=...)", "fzoos(lower=..., upper=...)"):
         robust = fl.networks.adversarial(lambda w, x: x @ w, 1.0, box=(0, 0.75))

@@ -2,10 +2,11 @@
 
 import functools
 import inspect
+import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from operator import attrgetter
-from types import FunctionType, ModuleType
+from types import FunctionType, MappingProxyType, ModuleType
 from typing import Any
 
 from .call_forms import CALL_FORMS
@@ -44,10 +45,20 @@ def _wrap(module: ModuleType, name: str, adapter: Callable[..., Any]) -> Any:
 
 def _serve_keywords(module: ModuleType, name: str, renames: dict[str, str]) -> None:
     def adapter(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if function.__name__ == "__init__":  # `dataclasses.replace` adds each field that is not given under its name
+            kwargs = {k: v for k, v in kwargs.items() if k not in [renames[old] for old in kwargs if old in renames]}
         return function(*args, **with_new_keywords(name, renames, kwargs))
 
     class Signature(inspect.Signature):
         """Shows today's parameters and binds the old ones too, as `optax.inject_hyperparams` needs."""
+
+        @property
+        def parameters(self) -> Any:
+            """Optax also looks up its `static_args` here."""
+            today = super().parameters
+            caller = sys._getframe(1).f_globals.get("__name__", "")  # pyright: ignore[reportPrivateUsage]
+            old = {old: today[new] for old, new in renames.items() if caller.startswith("optax.")}
+            return MappingProxyType({**today, **old}) if old else today
 
         def bind(self, /, *args: Any, **kwargs: Any) -> inspect.BoundArguments:
             return super().bind(*args, **with_new_keywords(name, renames, kwargs))

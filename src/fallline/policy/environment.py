@@ -19,6 +19,7 @@ __all__ = ["Environment", "as_environment"]
 
 _RESET = "a JAX function key -> (observation, state), whose observation is one array"
 _STEP = "a JAX function (key, state, action) -> (observation, state, reward, done)"
+_TIME_LIMIT = "_max_episode_steps"  # of Gymnasium's wrapper; only environments from its registry have a `spec`
 _BASES = ("gymnax.environments.environment", "jaxmarl.environments.multi_agent_env")
 
 
@@ -150,7 +151,9 @@ def _named(name: str) -> Any:
 def _of_gymnasium(env: Any, horizon: Any) -> Environment:
     from .gymnasium_episodes import GymnasiumEpisodes
 
-    if horizon is None and (horizon := getattr(env.spec, "max_episode_steps", None)) is None:
+    if horizon is None and env.has_wrapper_attr(_TIME_LIMIT):
+        horizon = env.get_wrapper_attr(_TIME_LIMIT)
+    if horizon is None:
         raise InputError("environment", f"{env} without a time limit", "`as_environment(environment, horizon=...)`")
     check_count("horizon", horizon, 1)
     episodes = GymnasiumEpisodes(env, int(horizon))
