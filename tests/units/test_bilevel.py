@@ -48,7 +48,9 @@ def test_the_defaults_find_a_penalty_as_good_as_a_search(name, variant):
     error_found = held_out_error(rows, np.exp(float(found.x[0])))
     assert max(error_found, found.value) < 1.03 * least
     # In uneven units that is a local minimum, and a far smaller penalty is better.
-    check(variant, lambda: found, lambda _: True, only_flagged=variant.name == "factors to 1e3")
+    # The run of many blocks is still falling slowly at its step limit, and says so.
+    is_local, is_slow = variant.name == "factors to 1e3", name == "multi_block_bilevel"
+    check(variant, lambda: found, lambda _: True, only_flagged=is_local, needs_tuning=is_slow)
 
 
 @pytest.mark.parametrize("variant", VARIANTS, ids=str)
