@@ -99,6 +99,8 @@ SAME = {
 @pytest.mark.parametrize("name", SAME)
 def test_numbers_compile_nothing(name, compilations):
     minimize()
+    # The tests of a final point have programs of their own: one after a stall, one after many steps.
+    assert minimize(steps=399).steps < 399 and minimize(sgd(learning_rate=2e-5), steps=500).steps == 500
     compilations()
     SAME[name]()
     assert compilations() == 0
