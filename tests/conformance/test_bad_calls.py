@@ -90,7 +90,7 @@ BY_FUNCTION = {
     "sweep": {"record": {"list"}},
     "power_k_means": {"s0": NUMBER, "eta": {"huge"}, "s_min": NUMBER},
     "Ball": {"center": NUMBER | PYTREE | {"inf"}},
-    "Box": dict.fromkeys(("low", "high"), NUMBER | PYTREE | {"inf"}),
+    "Box": dict.fromkeys(("lower", "upper"), NUMBER | PYTREE | {"inf"}),
     "Constrained": {"least": {"negative", "list"}, "most": {"inf", "huge", "list"}},
     "Hybrid": {"quadratic": PYTREE},
     "SaddlePoint": {"saddle": NUMBER | PYTREE, "escape": NUMBER | PYTREE | {"inf"}, "strength": {"None"}},
@@ -110,7 +110,9 @@ BY_FUNCTION = {
     "strategy": {"baseline": {"negative", "function"}},
     "implicit_bias": {"x0": NUMBER},
     "shortest_path": {"checkpoints": {"list"}},
-    "adversarial": dict.fromkeys(("lower", "upper"), {"ragged"}),
+    **dict.fromkeys(
+        ("adversarial", "fed_adversarial", "fzoos", "robust_accuracy"), {"lower": NUMBER, "upper": NUMBER | {"inf"}}
+    ),
     "deep_conjugate_direction": {"b": NUMBER},
     "piecewise_linear_network": dict.fromkeys(("left_slope", "right_slope"), NUMBER),
     "learned_proximal_networks": {"gammas": {"list"}},

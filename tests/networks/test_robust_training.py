@@ -66,7 +66,7 @@ def test_inputs_outside_of_the_box_are_refused_and_have_no_loss_in_compiled_code
     robust = adversarial(losses, 0.1, lower=0, upper=1)
     outside = X.copy()
     outside[1] *= 255
-    with pytest.raises(fl.InputError, match="x: got values from .* expected values in the box"):
+    with pytest.raises(fl.InputError, match="x: got values from .* expected values between `lower` and `upper`"):
         robust(W, (outside, Y))
     np.testing.assert_array_equal(np.isnan(jax.jit(robust)(W, (outside, Y))), np.arange(5) == 1)
 

@@ -46,7 +46,7 @@ from jaxtyping import Array
 
 from ..core import trees
 from ..core.errors import InputError, check_nonnegative, is_traced
-from ..core.inputs import check_numbers, is_nnx_module, split
+from ..core.inputs import as_floats, is_nnx_module, split
 from ..core.models import as_array, as_tensor, is_tensor, is_torch_module, without_tensors
 from ..core.models.tensors import arrays_in, map_arrays
 from ..core.models.torch_function import as_jax_function
@@ -98,13 +98,14 @@ def adversarial(
     if not callable(loss):
         raise InputError("loss", repr(loss), "a function loss(model, x, y)")
     check_nonnegative("radius", radius)
-    lower, upper = without_tensors((lower, upper))
-    for name, bound in (("lower", lower), ("upper", upper)):
-        check_numbers(name, bound)
+    named = zip(("lower", "upper"), box_of(*without_tensors((lower, upper))), strict=True)
+    least, largest = (as_floats(name, bound, "a number or an array", finite=False) for name, bound in named)
+    if not is_traced((least, largest)) and not np.min(least) < np.max(largest):
+        raise InputError("lower", trees.describe(least) if np.ndim(least) else least, "bounds below `upper`")
     # The attack refuses other arguments: now, not in the middle of a training.
     jax.eval_shape(lambda x: worst_inputs(jnp.ravel, x, radius, p, steps=steps, key=key), jnp.zeros((1, 1)))
 
-    attack = functools.partial(worst_inputs, radius=radius, p=p, steps=steps, lower=lower, upper=upper, key=key)
+    attack = functools.partial(worst_inputs, radius=radius, p=p, steps=steps, lower=least, upper=largest, key=key)
 
     @functools.wraps(loss)
     def robust(model: Any, *batch: Any, **options: Any) -> Any:
@@ -117,7 +118,6 @@ def adversarial(
         losses = Partial(_losses, loss, form, _in_evaluation(model), others)
         worst, _ = attack(losses, x)
         if is_traced(x):
-            least, largest = box_of(lower, upper)
             worst = jnp.where((x >= least) & (x <= largest), worst, jnp.nan)
         batch, options = jax.tree.unflatten(form, (worst, *others))
         return loss(model, *batch, **options)

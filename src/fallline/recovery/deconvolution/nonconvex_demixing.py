@@ -191,6 +191,7 @@ def nonconvex_demixing(
         raise InputError("data", trees.describe(data), f"shape {shape} for masks, or {shape[:1]} for matrices")
     if not is_traced(data) and not np.any(np.asarray(data)):
         raise InputError("data", "all zeros", "data of a signal other than 0")
+    check_choice("mode", mode, ("circular", "same"))
     if (masked or mode == "circular") and loss == "squared" and not is_traced((codes, data)):
         codes, data = _with_small_mean(codes, data, masked)
     backs: list[Any] = []
