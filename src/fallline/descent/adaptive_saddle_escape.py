@@ -369,9 +369,8 @@ def _isotropy(gradients: PyTree, preconditioner: PyTree | None, v: Array | None)
         gradients = jax.vmap(lambda g: _times(preconditioner, g))(gradients)
     samples = jax.vmap(trees.flatten)(gradients)
     gamma = jnp.mean(jnp.sum(samples**2, axis=1))
-    return Isotropy(
-        least_singular_value(samples) ** 2 / len(samples), gamma, None if v is None else jnp.mean((samples @ v) ** 2)
-    )
+    nu = jnp.where(jnp.isnan(gamma), jnp.nan, least_singular_value(samples) ** 2 / len(samples))
+    return Isotropy(nu, gamma, None if v is None else jnp.mean((samples @ v) ** 2))
 
 
 def _unit(direction: PyTree, like: PyTree) -> Array:
