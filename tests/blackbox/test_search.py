@@ -99,7 +99,7 @@ def test_too_few_calls_are_not_trusted():
     [
         ({"lower": 0, "upper": 1}, "lower: got 0, a single number as `upper`; expected one for each"),
         ({"lower": [0, 0], "upper": [1, 1, 1]}, "upper: got shape .3,."),
-        ({"lower": [0, 2]}, "lower: got 2 at coordinate 1; expected at most the upper bound, 1"),
+        ({"lower": [0, 2]}, "lower: got 2 at variable 1; expected at most the upper bound, 1"),
         ({"upper": np.inf}, "upper: got inf; expected finite numbers"),
         ({"calls": 49}, "calls: got 49; expected a whole number of at least 50"),
         ({"value": lambda x: x}, "value: got <lambda> returning float64.2.; expected one real number"),

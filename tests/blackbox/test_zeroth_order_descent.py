@@ -88,7 +88,7 @@ def test_what_the_methods_refuse():
     problem = simulator(first_five, within=Box(0.0, 1.0))
     with pytest.raises(fl.InputError, match="problem: got Objective within a set"):
         fl.minimize(problem, np.zeros(6, np.float32), zeroth_order_cubic_newton(), key=0)
-    with pytest.raises(fl.InputError, match="sparsity: got 7; expected at most the number of coordinates, 6"):
+    with pytest.raises(fl.InputError, match="sparsity: got 7; expected at most the number of variables, 6"):
         fl.minimize(simulator(first_five), np.zeros(6, np.float32), truncated_zeroth_order_sgd(0.1, 7), key=0)
     with pytest.raises(fl.InputError, match="sparsity: got 1.5"):
         truncated_zeroth_order_sgd(0.1, 1.5)

@@ -127,7 +127,7 @@ def test_minibatches_cost_their_share(run):
     assert found["minibatch_share"] == 0.25
     out = run("race", "bowl.py:problem", *words, "--cost", 5, "--seeds", 1, "--weights", "minibatch=4").out
     assert out.splitlines()[0].endswith(
-        "(gradient 1, value 0.5, hvp 2, minibatch 4 times its share of the data, 0.25), 1 key"
+        "(gradient 1, value 0.5, hvp 2, minibatch 4 times its fraction of the data, 0.25), 1 key"
     )
     assert "  5 minibatch\n" in out
 

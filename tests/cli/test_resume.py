@@ -195,7 +195,7 @@ def test_a_full_disk_is_one_line_and_the_run_goes_on(run, folder, monkeypatch):
     assert code == 5 and out.startswith("step limit at step 20\n")
     assert err.splitlines()[0] == (
         "fallline: checkpoint: kept/000000000020.checkpoint cannot be written (No space left on device); "
-        "the run goes on without being saved"
+        "the run continues without being saved"
     )
     assert run("resume", "kept").out.startswith("step limit at step 20\n")
 

@@ -172,7 +172,7 @@ def fails(x):
     "changed, message",
     [
         ({"bounds": [(0, 1)] * 3}, r"bounds: got \[\(0, 1\), .*; expected Bounds, or 2 pairs"),
-        ({"bounds": [(2, 1)] * 2}, "bounds: got 2, 1 at coordinate 0; expected a lower bound that is at most"),
+        ({"bounds": [(2, 1)] * 2}, "bounds: got 2, 1 at variable 0; expected a lower bound that is at most"),
         ({"constraints": {"type": "equal", "fun": rosen}}, "constraints: got .*; expected a dictionary with type"),
         ({"jac": lambda x: -rosen_der(x)}, r"gradient: got .* for x\[\d\] near x0, from <lambda>; expected"),
         ({"jac": rosen_der, "hess": lambda x: np.eye(3)}, "hvp: got <lambda>, which fails with ValueError"),

@@ -293,8 +293,7 @@ def test_trials_clip_gradients_as_the_loop_does():
     assert found.trials["as it is"].loss.value == pytest.approx(expected, rel=1e-5)
 
 
-def test_labels_are_not_called_unrelated_on_a_plateau_that_a_trial_leaves():
-    """With three batches to judge by, the effect of shuffling is large but not significant."""
+def on_a_plateau():
     model, batches = perceptron()
 
     def plain(model, batch):
@@ -302,17 +301,17 @@ def test_labels_are_not_called_unrelated_on_a_plateau_that_a_trial_leaves():
 
     optimizer = train(model, batches, torch.optim.Adam(model.parameters(), 0.04), plain)
     optimizer.param_groups[0]["lr"] = 0.02
+    return plain, model, batches, optimizer
+
+
+def test_labels_are_not_called_unrelated_on_a_plateau_that_a_trial_leaves():
+    """With three batches to judge by, the effect of shuffling is large but not significant."""
+    plain, model, batches, optimizer = on_a_plateau()
     assert fl.diagnose(plain, model, batches, optimizer, steps=30).verdict == "learning rate too low"
 
 
 def test_a_schedule_at_zero_is_tried_at_half_of_its_peak():
-    model, batches = perceptron()
-
-    def plain(model, batch):
-        return F.cross_entropy(model(batch[0]), batch[1])
-
-    optimizer = train(model, batches, torch.optim.Adam(model.parameters(), 0.04), plain)
-    optimizer.param_groups[0]["lr"] = 0.02
+    plain, model, batches, optimizer = on_a_plateau()
     expected = fl.diagnose(plain, model, batches, optimizer, steps=30)
     optimizer.param_groups[0].update(lr=0.0, initial_lr=0.04)
     found = fl.diagnose(plain, model, batches, optimizer, steps=30)

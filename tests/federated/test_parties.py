@@ -98,8 +98,8 @@ def test_a_node_with_another_method_or_model_is_refused_and_silence_interrupts_t
     wider = np.ones((2, 7)), np.ones((7, 2)), np.zeros(2)
     agreements = [agreement(ff.fed_avg()), agreement(ff.fed_prox()), agreement(ff.fed_avg(), wider)]
     fit, _, said = run(agreements, lambda node, asked, reply: None if asked["kind"] == "ask" else reply)
-    assert said[0] == "node 1 is refused: it has the method FedProx, not FedAvg"
-    assert said[1].startswith("node 2 is refused: it has the model float64[2,7]")
+    assert said[0] == "node 1 is rejected: it has the method FedProx, not FedAvg"
+    assert said[1].startswith("node 2 is rejected: it has the model float64[2,7]")
     assert fit.status.ending is Ending.INTERRUPTED and not fit.success
     assert said[1] in str(fit) and "no node has answered" in str(fit)
     assert agreement(ff.fed_avg(0.2)).terms != agreements[0].terms
@@ -123,5 +123,5 @@ def test_a_node_with_other_columns_or_another_number_in_an_array_is_refused(x64)
 
     agreed, said = agreement(ff.fed_avg()), []
     assert Server(agreed, range(3), post, said.append).nodes == [1, 2]
-    assert said == ["node 0 is refused: it has the columns ['b', 'a'], not ['a', 'b']"]
+    assert said == ["node 0 is rejected: it has the columns ['b', 'a'], not ['a', 'b']"]
     assert agreement(fd.diff2(clip=jax.numpy.array(1.0))).terms != agreement(fd.diff2(clip=jax.numpy.array(9.0))).terms

@@ -45,7 +45,7 @@ def test_a_client_with_nan_in_its_data_or_its_reply_is_left_out_and_named(bad):
 
 
 def test_a_run_that_fails_says_so():
-    assert "no better than the start" in str(means(CLIENTS, 3.0))
+    assert "no better than the initial point" in str(means(CLIENTS, 3.0))
     lost = means(CLIENTS, 1e30)
     assert lost.status.ending is Ending.DIVERGED and np.isfinite(lost.x)
 

@@ -95,3 +95,8 @@ def test_a_flax_model_in_training_mode_is_attacked_without_changing_its_state():
     model = nnx.Sequential(nnx.BatchNorm(2, momentum=0.5, rngs=rngs), nnx.Dropout(0.5, rngs=rngs))
     nnx.jit(nnx.grad(adversarial(lambda model, x: jnp.mean(model(x)), 0.5)))(model, jnp.ones((3, 2)))
     np.testing.assert_allclose(model.layers[0].mean[...], 0.75)  # one update, by the worst inputs
+
+
+def test_equal_bounds_leave_the_inputs_as_they_are():
+    ones = np.ones_like(X)
+    assert adversarial(mean, 0.1, lower=1, upper=1)(W, ones, Y) == pytest.approx(mean(W, ones, Y))

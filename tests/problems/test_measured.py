@@ -120,7 +120,7 @@ def test_mixtures_that_cannot_be_read(tmp_path):
     [
         (lambda: missing_entries(rank=0), "rank: got 0"),
         (lambda: missing_entries(rank=201), "rank: got 201; expected at most the smaller dimension, 200"),
-        (lambda: missing_entries(known=0.0), "known: got 0.0; expected a share that leaves entries"),
+        (lambda: missing_entries(known=0.0), "known: got 0.0; expected a fraction that leaves entries"),
         (lambda: missing_entries(held_out=1.0), "held_out: got 1.0"),
         (lambda: missing_entries(seed=-1), "seed: got -1"),
         (lambda: coded_diffraction(seed=-1), "seed: got -1"),

@@ -139,7 +139,7 @@ def test_inside_jit_and_vmap(x64):
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ({"lower": 1.0, "upper": 0.0}, "lower: got 1 at coordinate 0"),
+        ({"lower": 1.0, "upper": 0.0}, "lower: got 1 at variable 0"),
         ({"lower": {"a": 1.0}}, "lower: got .*a.*expected a number, or a pytree like x0"),
         ({"upper": np.ones(3)}, "upper: .*shape \\(2,\\)"),
         ({"upper": "zebra"}, "upper: "),

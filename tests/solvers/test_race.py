@@ -244,7 +244,7 @@ def test_the_price_of_a_hessian_product_decides_who_wins(x64):
     assert again.at(12) == dear.at(12)
     # Dearer gradients: 12 of them cost 24 now, four steps of ⅛ 16. Beyond 16 nothing is known of the latter.
     assert cheap.with_weights({"gradient": 2.0}).cost == 16
-    with pytest.raises(fl.InputError, match="cost: got 17; expected at most the cost of the race, 16"):
+    with pytest.raises(fl.InputError, match="cost: got 17; expected at most the cost of the benchmark, 16"):
         cheap.with_weights({"gradient": 2.0}).at(17)
 
 
@@ -305,7 +305,7 @@ def test_the_table_in_words(x64):
     assert [line.split()[1] for line in words[2:]] == [f"{best[name]:.6g}" for name in order]
     assert all(line.endswith("  20 gradient") for line in words[2:])
     shared = str(fl.race(minibatches(), np.zeros(3), {"sgd": sgd()}, cost=1))
-    assert "minibatch 1 times its share of the data, 0.2), 1 key\n" in shared
+    assert "minibatch 1 times its fraction of the data, 0.2), 1 key\n" in shared
 
 
 def test_of_several_rates_the_best_stays_with_its_metrics(x64):
@@ -367,7 +367,7 @@ def test_interrupt_returns_the_runs_that_were_begun(x64):
 def test_seconds_limit_the_race_and_a_rule_each_run(x64):
     endless = (jnp.sum, START, {"first": sgd(), "second": sgd()})
     result = fl.race(*endless, cost=1e9, steps=10**9, seconds=0.2)
-    assert result.interrupted and list(result.solutions) == ["first"] and "race was interrupted" in str(result)
+    assert result.interrupted and list(result.solutions) == ["first"] and "benchmark was interrupted" in str(result)
     assert not fl.race(*endless, cost=3, seconds=1000).interrupted
     each = fl.race(*endless, cost=1e9, steps=10**9, stop=fl.time_limit(0.2))
     assert [run.status.met for (run,) in each.solutions.values()] == ["time_limit(0.2)"] * 2
@@ -482,7 +482,7 @@ def test_inside_jit_it_is_refused(x64):
 @pytest.mark.slow
 def test_weights_that_make_everything_free_are_no_weights(x64):
     result = fl.race(wells, START, PAIR, cost=5)
-    with pytest.raises(fl.InputError, match="cost of the race under these weights: got 0"):
+    with pytest.raises(fl.InputError, match="cost of the benchmark under these weights: got 0"):
         result.with_weights({"gradient": 0.0})
     with pytest.raises(fl.InputError, match="weights: got 'grad'; .*did you mean 'gradient'"):
         result.with_weights({"grad": 1.0})

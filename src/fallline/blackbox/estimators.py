@@ -80,7 +80,7 @@ class Differences(eqx.Module):
         return Calls(value=2 * self.directions + (self.directions if is_noisy(problem) else 1))
 
     def _radius(self, problem: Any, x: PyTree, power: float) -> Any:
-        """ν: a number, or within a box in units of its own one for each coordinate."""
+        """ν: a number, or within a box in units of its own one for each variable."""
         if self.radius is not None:
             return self.radius
         flat = trees.flatten(x)

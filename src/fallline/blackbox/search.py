@@ -230,17 +230,17 @@ def _bounds(lower: Any, upper: Any) -> tuple[Float[np.ndarray, " d"], Float[np.n
         except ValueError:  # rows of different lengths
             bound = np.asarray(None)
         if bound.dtype.kind not in "fiu" or bound.ndim > 1 or not bound.size or not np.isfinite(bound).all():
-            raise InputError(name, repr(given), "finite numbers, one for each coordinate")
+            raise InputError(name, repr(given), "finite numbers, one for each variable")
         found.append(bound.astype(np.float64))
     low, high = found
     if low.ndim + high.ndim == 0:
-        raise InputError("lower", f"{low:g}, a single number as `upper`", f"one for each coordinate, such as [{low:g}]")
+        raise InputError("lower", f"{low:g}, a single number as `upper`", f"one for each variable, such as [{low:g}]")
     if low.ndim and high.ndim and low.shape != high.shape:
         raise InputError(
-            "upper", f"shape {high.shape}", f"a number for each coordinate, as in lower, of shape {low.shape}"
+            "upper", f"shape {high.shape}", f"a number for each variable, as in lower, of shape {low.shape}"
         )
     low, high = np.broadcast_arrays(low, high)
     if (crossed := low > high).any():
         i = int(np.argmax(crossed))
-        raise InputError("lower", f"{low[i]:g} at coordinate {i}", f"at most the upper bound, {high[i]:g}")
+        raise InputError("lower", f"{low[i]:g} at variable {i}", f"at most the upper bound, {high[i]:g}")
     return low, high

@@ -92,7 +92,7 @@ class TruncatedZerothOrderSGD(_Unconstrained):
     def check(self, problem: Problem, x: PyTree) -> None:
         super().check(problem, x)
         if self.sparsity > (n := trees.flat_size(x)):
-            raise InputError("sparsity", self.sparsity, f"at most the number of coordinates, {n}")
+            raise InputError("sparsity", self.sparsity, f"at most the number of variables, {n}")
 
     def step(self, problem: Problem, state: State, *, key: Any) -> State:
         flat, estimator = trees.flatten(state.x), self.estimator

@@ -32,7 +32,7 @@ def flat_bounds(lower: PyTree, upper: PyTree, x: PyTree) -> tuple[Any, Any]:
     low, high = _flat("lower", lower, x, -np.inf), _flat("upper", upper, x, np.inf)
     if not is_traced((low, high)) and np.any(low > high):
         i = int(np.argmax(low > high))
-        raise InputError("lower", f"{low[i]:g} at coordinate {i}", f"at most the upper bound, {high[i]:g}")
+        raise InputError("lower", f"{low[i]:g} at variable {i}", f"at most the upper bound, {high[i]:g}")
     return low, high
 
 
@@ -42,7 +42,7 @@ def check_inside(x: PyTree, lower: Any, upper: Any) -> None:
         point = np.asarray(trees.flatten(x))
         if np.any(beyond := (point < lower) | (point > upper)):
             i = int(np.argmax(beyond))
-            got = f"{point[i]:g} at coordinate {i}, with bounds {lower[i]:g}, {upper[i]:g}"
+            got = f"{point[i]:g} at variable {i}, with bounds {lower[i]:g}, {upper[i]:g}"
             raise InputError("x", got, "a point within the bounds")
 
 

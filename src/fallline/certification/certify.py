@@ -176,9 +176,7 @@ def certify(
         if key is not None and is_large_module(problem):
             return certify_module(problem, point, x, limits, _generator(key), clock)
         if is_large_module(problem):
-            raise InputError(
-                "key", None, f"a key or a seed: with {model.size} real coordinates Lanczos starts at random"
-            )
+            raise InputError("key", None, f"a key or a seed: with {model.size} real variables Lanczos starts at random")
     with full_precision(), precision_of(problem):
         prepared = prepare_problem(problem, point, args=args, has_aux=has_aux, constraints=constraints)
         if is_free and is_large(prepared.x) and not isinstance(problem, TorchProblem | Constrained):
@@ -210,7 +208,7 @@ def certified(prepared: Prepared, lower: Any, upper: Any, limits: Limits, clock:
     n = trees.flat_size(point if box is None else box.start)
     is_dense = n <= min(DENSE_LIMIT, limits.max_hvp)
     if limits.key is None and not is_dense:
-        raise InputError("key", None, f"a key or a seed: with {n} real coordinates Lanczos starts at random")
+        raise InputError("key", None, f"a key or a seed: with {n} real variables Lanczos starts at random")
 
     with host_errors(), interruptible() as interrupted, closing(Bar("certify", limits.max_hvp, limits.progress)) as bar:
 
@@ -228,7 +226,9 @@ def certified(prepared: Prepared, lower: Any, upper: Any, limits: Limits, clock:
         if box is None:
             found = _unconstrained(prepared, rounding, settings)
         elif not n:
-            found = _Examined(Finding(Verdict.LOCAL_MINIMUM, "every coordinate is held by a bound or a constraint"), {})
+            found = _Examined(
+                Finding(Verdict.LOCAL_MINIMUM, "every variable is fixed by an active bound or constraint"), {}
+            )
         else:  # without the symmetry, which may lead out of the bounds
             is_free = surface is None and bool(np.isinf(box.room).all())
             one, sizes = (1.0, 0.0) if surface is None else (1 / surface.unit, surface.sizes)

@@ -54,7 +54,7 @@ def saddle(at: Examination, v: np.ndarray, curvature: float, deflate: np.ndarray
             return unfinished(at, lower.decrease)
     at.way_out(Lower(v, step, decrease))
     if is_off:
-        reason = "negative curvature, but the value falls because of the gradient: go on minimizing"
+        reason = "negative curvature, but the value falls because of the gradient: keep minimizing"
         return Finding(Verdict.NOT_STATIONARY, reason, is_measured)
     along = curvature / float(np.sum((v / at.subject.one) ** 2))
     return Finding(Verdict.STRICT_SADDLE, f"curvature {along:.3e} along v, and a step along it lowers the value")
@@ -107,8 +107,8 @@ def minimum(
         return claimed(at, Verdict.SECOND_ORDER_STATIONARY, reason, near, deflate)
     if not has_arrived(at, near):
         most = float(np.max(np.abs(near.step) / at.subject.one))
-        reason = f"the gradient is small for the largest curvature, but a coordinate is still wrong by {most:.1e}"
-        return Finding(Verdict.NOT_STATIONARY, f"{reason}: {at.endless() or 'go on minimizing'}")
+        reason = f"the gradient is small for the largest curvature, but a variable is still wrong by {most:.1e}"
+        return Finding(Verdict.NOT_STATIONARY, f"{reason}: {at.endless() or 'keep minimizing'}")
     if not near.proves:
         reason = (
             f"all curvature is positive{sure}, but its relative change along Newton's step is {near.change:.2g}: "

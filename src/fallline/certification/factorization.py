@@ -94,7 +94,7 @@ class _Judge:
             off = abs(self.problem.constraints.excess(at.x)[worst])
             return Verdict.NOT_STATIONARY, f"constraint {worst} is off by {off:.2g}" + f", since {why}" * bool(why)
         if not at.k:
-            return Verdict.LOCAL_MINIMUM, "every coordinate is held by a bound or a constraint"
+            return Verdict.LOCAL_MINIMUM, "every variable is fixed by an active bound or constraint"
         if not at.is_finite:
             return Verdict.INCONCLUSIVE, "the derivatives are not finite here"
         self._describe()
@@ -154,7 +154,7 @@ class _Judge:
         return change, multipliers, gain, not (gain <= allowed or is_at_zero)
 
     def _unfinished(self, gain: float) -> tuple[Verdict, str]:
-        return Verdict.NOT_STATIONARY, f"the value can still fall by {gain:.1e}: go on minimizing"
+        return Verdict.NOT_STATIONARY, f"the value can still fall by {gain:.1e}: keep minimizing"
 
     def _meets_bound(self, gain: float) -> bool:
         if (bound := self.problem.lower_bound) is None:
@@ -176,8 +176,8 @@ class _Judge:
         if counts:
             return self._unfinished(gain)
         if np.any(np.abs(change) > self.tolerance**0.5 * np.maximum(np.abs(at.x), 1)):
-            reason = f"the gradient is small, but a coordinate is still wrong by {np.max(np.abs(change)):.1e}"
-            return Verdict.NOT_STATIONARY, f"{reason}: go on minimizing; there may be no minimum"
+            reason = f"the gradient is small, but a variable is still wrong by {np.max(np.abs(change)):.1e}"
+            return Verdict.NOT_STATIONARY, f"{reason}: keep minimizing; there may be no minimum"
         if self._meets_bound(gain):
             return Verdict.GLOBAL_MINIMUM, "the value meets the declared lower bound"
         if not self._rises(factor, v, gain):
@@ -193,7 +193,7 @@ class _Judge:
             return Verdict.SECOND_ORDER_STATIONARY, f"{reason}: it is not proved that a minimum is near"
         facts["distance"] = 1.2 * float(np.linalg.norm(farther))
         if v is None:
-            return Verdict.LOCAL_MINIMUM, "every coordinate is held by a bound or a constraint"
+            return Verdict.LOCAL_MINIMUM, "every variable is fixed by an active bound or constraint"
         return Verdict.LOCAL_MINIMUM, "all curvature is positive"
 
     def _rises(self, factor: Factor, softest: np.ndarray | None, gain: float) -> bool:
@@ -242,7 +242,7 @@ class _Judge:
         direction /= np.max(np.abs(direction) / np.maximum(np.abs(at.x), 1))
         has_way = curvature < 0 and self._way_out(factor, [direction, -direction], 0.0)
         if counts:
-            return Verdict.NOT_STATIONARY, f"negative curvature, and the value can fall by {gain:.1e}: go on minimizing"
+            return Verdict.NOT_STATIONARY, f"negative curvature, and the value can fall by {gain:.1e}: keep minimizing"
         if not has_way:
             return (
                 Verdict.INCONCLUSIVE,

@@ -134,7 +134,7 @@ def first_test(at: Slope, x: Any, tolerance: float, seconds: float | None, clock
         if max(_LINEAR[0] * predicted, least * abs(value)) < decrease < _LINEAR[1] * predicted:
             reason = f"the gradient norm is {norm:.2e}, and a step against it lowers the value by {decrease:.2g}"
             scale = norm * (tolerance * abs(value) / decrease) ** 0.5 / tolerance
-            return certificate(Verdict.NOT_STATIONARY, f"{reason}: go on minimizing", scale)
+            return certificate(Verdict.NOT_STATIONARY, f"{reason}: keep minimizing", scale)
         share *= _SHORTER
     if is_coarse:
         reason = "no step against the gradient lowers the value by more than 16 bits resolve: call module.float() first"

@@ -72,7 +72,7 @@ class _Tests:
 
     def run(self) -> tuple[Verdict, str]:
         if self.norm and (gain := self._newton_gain()):
-            return Verdict.NOT_STATIONARY, f"Newton's step lowers the value by {gain:.1e}: go on minimizing"
+            return Verdict.NOT_STATIONARY, f"Newton's step lowers the value by {gain:.1e}: keep minimizing"
         with self._hessian() as product:
             weights = self._spectrum(product)
             if not np.isfinite(self.facts["rayleigh"]):
@@ -82,7 +82,7 @@ class _Tests:
         if v is not None:
             return self._saddle(v)
         if self.norm > self.tolerance * self.scale * self.radius:
-            return Verdict.NOT_STATIONARY, f"the gradient norm is {self.norm:.2e}: go on minimizing"
+            return Verdict.NOT_STATIONARY, f"the gradient norm is {self.norm:.2e}: keep minimizing"
         if lower < -limit:
             reason = f"no negative curvature was found, but λ_min may be as low as {lower:.2e}; raise max_hvp"
             return Verdict.INCONCLUSIVE, reason
@@ -184,6 +184,6 @@ class _Tests:
             )
         self.facts.update(direction=self.model.named(v), step=step, decrease=decrease)
         if decrease < -2 * slope * step or self.norm > self.tolerance * self.scale * self.radius:
-            reason = "negative curvature, but the value falls because of the gradient: go on minimizing"
+            reason = "negative curvature, but the value falls because of the gradient: keep minimizing"
             return Verdict.NOT_STATIONARY, reason
         return Verdict.STRICT_SADDLE, f"curvature {curvature:.3e} along v, and a step along it lowers the value"

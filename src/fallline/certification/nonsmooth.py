@@ -86,7 +86,7 @@ def on_kinks(at: Examination, kinks: Kinks) -> Finding | None:
     if way is not None:
         falls = at.decreases(way[None], at.ladder)[0]
         best = int(np.argmax(falls))
-        advice = at.endless() or "go on with fallline.landscape.polish"
+        advice = at.endless() or "continue with fallline.landscape.polish"
         reason = f"{where}, and the value falls to first order: {advice}"
         if falls[best] > 0:
             reason += at.way_out(Lower(way, float(at.ladder[best]), float(falls[best])))
@@ -108,7 +108,7 @@ def sloped(at: Examination, kinks: Kinks) -> Finding:
         return Finding(Verdict.NOT_STATIONARY, f"{reason}, but {endless}", is_measured=True)
     if kinks.radius < _CLOSE_KINK * at.radius:
         hint = f"; there are kinks {kinks.radius:.1e} away: fallline.landscape.polish leads to a minimum on them"
-    return Finding(Verdict.NOT_STATIONARY, f"{reason}: go on minimizing{hint}", is_measured=True)
+    return Finding(Verdict.NOT_STATIONARY, f"{reason}: keep minimizing{hint}", is_measured=True)
 
 
 def on_a_kink(at: Examination, kinks: Kinks) -> Finding:

@@ -108,7 +108,7 @@ def unfinished(at: Examination, gain: float) -> Finding:
     zero = at.norm * min(np.sqrt(allowed / gain), 1) / at.settings.tolerance
     at.facts.update(gradient_scale=min(float(zero), at.facts["gradient_scale"]))
     reason = f"the gradient is small for the largest curvature, but the value can still fall by {gain:.1e}"
-    return Finding(Verdict.NOT_STATIONARY, f"{reason}: {at.endless() or 'go on minimizing'}", is_measured=True)
+    return Finding(Verdict.NOT_STATIONARY, f"{reason}: {at.endless() or 'keep minimizing'}", is_measured=True)
 
 
 def descent(
@@ -169,4 +169,4 @@ def falling(at: Examination) -> str:
         return ""
     i = int(np.argmax(np.where(steady, fall, 0)))
     name, place = trees.coordinate_names(at.point)[i], (at.flat / at.subject.one)[i]
-    return f"the value falls steadily along {name} = {place:.3g}: go on minimizing; it may have no minimum"
+    return f"the value falls steadily along {name} = {place:.3g}: keep minimizing; it may have no minimum"

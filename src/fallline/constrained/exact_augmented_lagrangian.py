@@ -126,7 +126,7 @@ class ExactAugmentedLagrangian(Solver):
     def check(self, problem: Problem, x: PyTree) -> None:
         assert isinstance(problem, Constrained)
         if problem.inequalities:
-            expected = "equations c(x) = 0 alone; fallline.minimize without a solver takes inequalities"
+            expected = "equality constraints c(x) = 0 alone; fallline.minimize without a solver takes inequalities"
             raise InputError("constraints", f"{len(problem.inequalities)} inequalities", expected)
 
     def init(self, problem: Any, x: PyTree, *, key: Array | None) -> AugmentedLagrangianState:

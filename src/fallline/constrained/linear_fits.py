@@ -185,7 +185,9 @@ class SmoothLoss(Fit):
             self._total = jax.jit(jax.value_and_grad(lambda z, y: jnp.sum(jnp.asarray(loss(z, y)))))
         value, slopes = self._at(zero, y)
         if not (np.isfinite(value) and np.isfinite(slopes).all()):
-            raise InputError("loss", "NaN or infinity", "a loss that is finite at predictions of 0, with its slope")
+            raise InputError(
+                "loss", "NaN or infinity", "a loss that is finite at predictions of 0, with its derivative"
+            )
         self.first, self.curvature = value / len(y), self._curvature(slopes)
         self.far = 1e3 * (norm(slopes) or 1.0) / self.curvature
 

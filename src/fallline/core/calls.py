@@ -15,7 +15,7 @@ from .errors import InputError, check_choice, check_nonnegative, is_traced
 __all__ = ["COST", "Calls", "cost_vector", "exact", "laps_between", "saturated", "strong", "with_laps"]
 
 COST: Mapping[str, float] = {"gradient": 1.0, "value": 0.5, "hvp": 2.0, "minibatch": 1.0}
-"""What one call of each common oracle costs, in gradients; a minibatch is scaled by its share of the data."""
+"""What one call of each common oracle costs, in gradients; a minibatch is scaled by its fraction of the data."""
 
 
 class Calls(eqx.Module):

@@ -128,7 +128,7 @@ class Certificate:
             how = f"{self.method}, rounding included"
             if self.method == "lanczos":
                 sure = 1 - (self.failure_probability or 0)
-                how = f"probability {sure:g}, {self.lanczos_steps} Lanczos steps, spread {self.spread:.3g}"
+                how = f"probability {sure:g}, {self.lanczos_steps} Lanczos steps, spectral range {self.spread:.3g}"
             lines.append(f"  λ_min at least   {self.lower:.6e}  ({how})")
         if self.symmetry_dimension:
             residual = "" if self.symmetry_residual is None else f", ‖Ht‖/‖H‖ ≤ {self.symmetry_residual:.1e}"

@@ -184,7 +184,7 @@ class Keeper:
         if not self._warned:
             self._warned = True
             why = f"{path} cannot be written ({error.strerror or error})"
-            warn(f"checkpoint: {why}; the run goes on without being saved")
+            warn(f"checkpoint: {why}; the run continues without being saved")
 
 
 def _is_divided(leaf: Any) -> bool:

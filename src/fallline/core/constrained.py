@@ -162,7 +162,7 @@ class Constrained(Problem):
     def check(self, x: PyTree) -> None:
         count, n = self.least.size - len(self.inequalities), trees.flat_size(x)
         if count > n:
-            raise InputError("constraints", f"{count} equations for {n} coordinates", "at most as many as coordinates")
+            raise InputError("constraints", f"{count} equations for {n} coordinates", "at most as many as variables")
 
     @property
     def lower_bound(self) -> Any:
@@ -242,7 +242,7 @@ def dependent(jacobian: Any, violation: Any, places: Any = None) -> str:
         return ""
     size = np.linalg.norm(jacobian, axis=1)
     if (size == 0).any():
-        return f"constraint {places[np.argmin(size)]} does not change with any coordinate"
+        return f"constraint {places[np.argmin(size)]} does not change with any variable"
     left, singular, _ = np.linalg.svd(jacobian / size[:, None], full_matrices=True)
     if len(singular) == len(size) and singular[-1] > _DEPENDENT:
         return ""

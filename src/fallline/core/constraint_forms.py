@@ -99,7 +99,7 @@ def constraint_row(place: str, item: Any, n: int) -> tuple[Callable[..., Any], A
         if hasattr(item, "A"):
             matrix: Any = item.A if hasattr(item.A, "toarray") else np.atleast_2d(np.asarray(item.A, float))
             if matrix.shape[1] != n:
-                raise InputError(place, f"a matrix of shape {matrix.shape}", f"{n} columns, one for each coordinate")
+                raise InputError(place, f"a matrix of shape {matrix.shape}", f"{n} columns, one for each variable")
 
             def product(x: PyTree) -> Any:
                 whole = matrix.toarray() if hasattr(matrix, "toarray") else matrix

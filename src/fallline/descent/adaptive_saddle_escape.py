@@ -357,7 +357,7 @@ def noise_isotropy(
     if not len(leaves[0]):
         raise InputError("gradients", trees.describe(leaves[0]), "at least one sample")
     one = jax.tree.map(lambda a: jax.ShapeDtypeStruct(a.shape[1:], a.dtype), gradients)
-    _check_memory(jax.eval_shape(trees.flatten, one), "full", "gradients", "of fewer coordinates")
+    _check_memory(jax.eval_shape(trees.flatten, one), "full", "gradients", "of fewer variables")
     _check_real("preconditioner", preconditioner)
     _check_real("direction", direction)
     return _isotropy(gradients, preconditioner, None if direction is None else _unit(direction, one))
@@ -403,7 +403,7 @@ def _check_memory(vectors: PyTree, blocks: str, name: str = "params", instead: s
         smaller = 'with blocks="diag", or with blocks="leaf" where every array is small'
         raise InputError(
             name,
-            f'{most:,} coordinates in one block of blocks="{blocks}", {held / 2**30:.3g} GiB of matrices',
+            f'{most:,} variables in one block of blocks="{blocks}", {held / 2**30:.3g} GiB of matrices',
             f"at most {_MOST_STATE / 2**30:g} GiB: {instead or smaller}",
         )
 

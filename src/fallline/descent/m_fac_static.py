@@ -89,7 +89,7 @@ class InverseFisher(eqx.Module):
         for name, index in (("k", k), ("l", l)):
             check_count(name, index, 0)
             if not is_traced(index) and index >= self.d:
-                raise InputError(name, index, f"below the number of coordinates, {self.d}")
+                raise InputError(name, index, f"below the number of variables, {self.d}")
         size = self.least.shape[1]
         block, row, column = k // size, k % size, l % size
         if self.dense:

@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from ..core.errors import first_names
 from . import measurements as measuring
 from .measurements import Estimate
 
@@ -16,7 +17,7 @@ __all__ = ["Diagnosis", "Finding", "LayerReport", "Trial", "listed"]
 
 def listed(names: Sequence[str]) -> str:
     """The first few names, and how many more there are."""
-    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
+    return first_names(names, 3)
 
 
 @dataclasses.dataclass(frozen=True)

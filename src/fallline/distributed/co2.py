@@ -67,7 +67,7 @@ GAP_MEMORY = 0.9  # of the running mean C
 
 
 class Outer(NamedTuple):
-    """m, and the last gap with its running mean C: numbers, or one for each coordinate."""
+    """m, and the last gap with its running mean C: numbers, or one for each variable."""
 
     momentum: Float[Array, " d"]
     gap: Array

@@ -397,7 +397,7 @@ def network_lasso_path(
         x, status = stacked(v, like), run.status
         if failure := solver.failure(posed, state):
             status = dataclasses.replace(status, code=np.int32(Ending.POOR_FIT), cause=failure)
-        quality = Quality("objective", value := len(v) * float(_value(posed, x)), at_start, "the start")
+        quality = Quality("objective", value := len(v) * float(_value(posed, x)), at_start, "the initial point")
         models = rebuild(solver.restored(x))
         path.append(Clustered(solver.strength, models, labels, value, status, solver.doubts, quality))
         if status.ending is Ending.INTERRUPTED:

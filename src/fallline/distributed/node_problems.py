@@ -80,7 +80,7 @@ def linear_loss(kind: str = "squared", *, ridge: float | None = None, outliers: 
     (check_positive if kind == "one-class" else check_nonnegative)("ridge", ridge)
     check_positive("outliers", outliers)
     if outliers > 1:
-        raise InputError("outliers", outliers, "a share above 0 and at most 1")
+        raise InputError("outliers", outliers, "a fraction above 0 and at most 1")
     return LinearLoss(kind, float(ridge), float(outliers))
 
 

@@ -142,7 +142,7 @@ def _check(releases: Sequence[Releases], delta: float, accountant: str) -> None:
         check_count("times", times, 0)
         check_positive("sampled", sampled)
         if sampled > 1:
-            raise InputError("sampled", sampled, "a share of at most 1")
+            raise InputError("sampled", sampled, "a fraction of at most 1")
 
 
 def _least(holds: Callable[[float], bool], low: float, high: float) -> float:

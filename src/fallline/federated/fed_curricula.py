@@ -227,7 +227,7 @@ def fed_curricula(
     if rounds is not None:
         check_count("rounds", rounds, 1)
     if not is_traced(initial) and initial > 1:
-        raise InputError("initial", initial, "a share above 0 and at most 1")
+        raise InputError("initial", initial, "a fraction above 0 and at most 1")
     if (scorer == "expert") == (expert is None):
         raise InputError("expert", trees.describe(expert), 'a model for scorer="expert", and None for the others')
     if client_order != "vanilla" and base.sampled is None:

@@ -190,7 +190,7 @@ def fot(
     centered, fields = threshold is None, settings(step_size, options, with_units=(threshold,))
     check_positive("threshold", threshold := 0.95 if threshold is None else threshold)
     if not is_traced(threshold) and threshold > 1:
-        raise InputError("threshold", threshold, "a share above 0 and at most 1")
+        raise InputError("threshold", threshold, "a fraction above 0 and at most 1")
     check_nonnegative("increment", increment)
     if sketch_size is not None:
         check_count("sketch_size", sketch_size, 1)

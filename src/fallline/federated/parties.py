@@ -286,7 +286,7 @@ class Server:
         except OSError as error:
             if is_open:  # or a resumed run would spend this round's privacy twice
                 raise
-            self.say(f"the checkpoint cannot be written ({error.strerror or error}); the run goes on")
+            self.say(f"the checkpoint cannot be written ({error.strerror or error}); the run continues")
 
     def _load(self) -> tuple[dict[str, Any], dict[str, Any] | None]:
         if self.checkpoint is None or not (files := self.checkpoint.files()):

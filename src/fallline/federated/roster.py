@@ -95,7 +95,7 @@ class Roster:
         return not fault
 
     def _refuse(self, node: int, fault: str) -> None:
-        self.refusals.append(f"node {node} is refused: {fault}")
+        self.refusals.append(f"node {node} is rejected: {fault}")
         self._say(self.refusals[-1])
 
 

@@ -253,7 +253,9 @@ def _divided(given: Sequence[PyTree], held_out: Any) -> tuple[list[PyTree], list
     if isinstance(held_out, list | tuple):
         testing = as_clients(held_out, "held_out", like=given[0])
         if len(testing) != len(clients):
-            raise InputError("held_out", f"rows of {len(testing)} clients", f"a share, or rows of all {len(clients)}")
+            raise InputError(
+                "held_out", f"rows of {len(testing)} clients", f"a fraction, or rows of all {len(clients)}"
+            )
         return clients, testing
     check_fraction("held_out", held_out)
     pairs = [hold_out(own, held_out, i) for i, own in enumerate(clients)]

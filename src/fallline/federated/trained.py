@@ -79,7 +79,7 @@ class Trained(Result):
             return None
         name = f"{'held-out' if self.is_tested else 'training'} loss"
         if self.baseline is None:
-            return Quality(name, self.mean_loss, mean_of(self.losses_before), "the start")
+            return Quality(name, self.mean_loss, mean_of(self.losses_before), "the initial point")
         return Quality(name, self.mean_loss, self.baseline, "a constant prediction")
 
     @property
@@ -116,7 +116,9 @@ class Trained(Result):
             f"mean {self.mean_loss:.4g} (at the start {before:.4g}), worst {self.worst_loss:.4g} (client {worst})",
         ]
         if not self.mean_loss < before:
-            lines.append("no better than the start: the step size may be too large, or the data may not predict")
+            lines.append(
+                "no better than the initial point: the step size may be too large, or the data may not predict"
+            )
         if len(unjudged := np.flatnonzero(np.isnan(self.losses))):
             some = ", ".join(f"client {i}" for i in unjudged[:8]) + ", …" * (len(unjudged) > 8)
             lines.append(f"not in these figures, for a loss of NaN or no rows to test on: {some}")

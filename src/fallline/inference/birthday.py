@@ -111,7 +111,7 @@ def diversity(
     threshold, real_rate = _calibrate(real[rng.permutation(len(real))[:size]], quantile)
     wider = math.sqrt(generated.var(axis=0, dtype=float).sum() / real.var(axis=0, dtype=float).sum())
     if wider > 3:
-        warn(f"generated: {wider:.3g} times as widely spread as `real`, which hides duplicates. Check the units")
+        warn(f"generated: {wider:.3g} times as dispersed as `real`, which hides duplicates. Check the units")
 
     collisions, pairs, variance, closest = 0, 0, 0.0, {}
     for rows in np.array_split(rng.permutation(len(generated)), -(-len(generated) // size)):

@@ -174,7 +174,7 @@ def forecast(
     drawn = _bootstrap(y, lags, terms, fit, int(draws), random) if bootstrap else fit.draw(int(draws), random)
     futures, plug_in = _futures(y, steps, lags, terms, fit, *drawn)
     if (wild := 1 - len(futures.means) / draws) >= 0.001:
-        notes.append(f"{wild:.1%} of the draws explode within {steps} steps, and are left out.")
+        notes.append(f"{wild:.1%} of the samples explode within {steps} steps, and are left out.")
     if y.min() >= 0 and (below := futures.cdf(np.zeros(steps)).max()) > 0.05:
         notes.append(f"The series is never negative, the forecast up to {below:.0%} of the time: try its square roots.")
     if not bootstrap and steps > max(1, len(y) / 20) and _may_wander(fit, lags, terms):
@@ -324,7 +324,7 @@ def _futures(
         growth = np.abs(responses / sigmas).max(1)
         kept = 1 + np.flatnonzero(growth[1:] <= min(_WILD * growth[0], 1e50))
     if not len(kept):
-        raise InputError("steps", steps, "fewer: all draws of the autoregression explode")
+        raise InputError("steps", steps, "fewer: all samples of the autoregression explode")
     return _Futures(means[kept], responses[kept]), _Futures(means[:1], responses[:1])
 
 

@@ -288,7 +288,9 @@ def gaussian_critic_distance(means: Any, covariances: Any, radius: float, *, key
     if np.any(correlated[:, 0] <= d * eps * np.abs(correlated[:, -1])):
         raise InputError("covariances", f"a matrix with the eigenvalue {variances.min():.3g}", expected)
     if eps * np.abs(exact).max() > _BLURRED * max(deviations.max(), np.linalg.norm(exact[0] - exact[1])):
-        raise InputError("means", "points whose distance from the origin hides how the laws differ", "centered ones")
+        raise InputError(
+            "means", "points whose distance from the origin hides how the distributions differ", "centered ones"
+        )
     check_positive("radius", radius)
     if radius * (1 + 1e-6) < (longest := np.linalg.norm(means, axis=1).max()):
         raise InputError("radius", radius, f"at least the length of both means, {longest:.6g}")

@@ -23,7 +23,7 @@ from .density_ratio import adversarial_loss
 
 __all__ = ["AdversarialModel", "Gaussian", "Implicit", "JointMatching"]
 
-_UNLIKE = 0.9  # the share told apart from which a training has failed
+_UNLIKE = 0.9  # the fraction told apart from which a training has failed
 
 
 class Implicit(eqx.Module):
@@ -151,7 +151,7 @@ class AdversarialModel(Result):
     @property
     def quality(self) -> Quality:
         """`told_apart` compared with that of samples which are nothing like the data."""
-        return Quality("share told apart", self.told_apart, 1.0, "unrelated samples")
+        return Quality("fraction told apart", self.told_apart, 1.0, "unrelated samples")
 
     def __str__(self) -> str:
         return self.summary(repr(self)[1:-1])

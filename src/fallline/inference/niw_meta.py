@@ -261,7 +261,9 @@ class _Belief(Result):
         """The objective of a task beside that at the start; None without a training."""
         if self.run is None or is_traced(self.run.value) or np.ndim(self.run.value) or "value" not in self.run.history:
             return None
-        return Quality("objective of a task", float(self.run.value), float(self.run.history["value"][0]), "the start")
+        return Quality(
+            "objective of a task", float(self.run.value), float(self.run.history["value"][0]), "the initial point"
+        )
 
     def __str__(self) -> str:
         return self.summary(repr(self))

@@ -308,7 +308,7 @@ def fit(
     for name in x:
         if not all(np.isfinite(a).all() for a in jax.tree.leaves(x[name])):
             raise InputError(
-                f"parameter {name!r}", "a start that is not allowed", "finite numbers inside its constraint"
+                f"parameter {name!r}", "an initial point that is not allowed", "finite numbers inside its constraint"
             )
 
     def params(x: dict[str, Any]) -> dict[str, Any]:

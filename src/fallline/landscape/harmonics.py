@@ -179,7 +179,7 @@ class HarmonicSpectrum:
             )
         if not self.is_reliable:
             lines.append(
-                "unreliable: shares are below 0 or above 1, because inputs or residual have preferred directions; "
+                "unreliable: fractions are below 0 or above 1, because inputs or residual have preferred directions; "
                 "give fewer features, such as principal components"
             )
         return "\n".join(lines)

@@ -203,7 +203,7 @@ def quadratic_network(
     problem = QuadraticNetwork(rows, y, decay, loss)
     # Of the size at which the predictions have that of the targets.
     size = math.sqrt((float(np.mean(np.abs(problem.targets))) or 1.0) / d / units)
-    start = size * jax.random.normal(check_key(key, "the start"), (units, d), problem.inputs.dtype)
+    start = size * jax.random.normal(check_key(key, "the initial point"), (units, d), problem.inputs.dtype)
     small = 1e-9 if start.dtype == np.float64 else 1e-5
     rule = gradient_norm(small * float(problem.value(start) / jnp.linalg.norm(start)))
     run = loop.run(problem, start, optimizer(optax.lbfgs), steps=steps, stop=rule)

@@ -185,7 +185,7 @@ def kink_conditions(problem: Problem, x: PyTree, places: np.ndarray, zero: float
     if slope > zero:
         descent = -rest / slope
     elif (off > _SAME_KIND * np.linalg.norm(jumps, axis=1) + zero).any():
-        unclear = "one of them is more than a bend: the objective or its slope jumps there"
+        unclear = "one of them is more than a bend: the objective or its gradient jumps there"
     else:
         # How fast the loss falls across each kink, by the length of the step.
         falls = np.maximum(-multipliers, multipliers - limits) * lengths

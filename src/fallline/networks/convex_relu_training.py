@@ -107,7 +107,7 @@ class ConvexNetwork(Result):
 
     @property
     def quality(self) -> Quality:
-        return Quality("share explained", self.explained, self.baseline, "a constant", higher_is_better=True)
+        return Quality("fraction explained", self.explained, self.baseline, "a constant", higher_is_better=True)
 
     def __str__(self) -> str:
         words = f"{self.units} units explain {self.explained:z.1%}; value {self.value:.6g}"

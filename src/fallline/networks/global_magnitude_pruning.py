@@ -51,9 +51,9 @@ __all__ = ["PrunedLayer", "PrunedModel", "gradual_pruning", "masked", "prune"]
 
 _METHODS = {
     "global": "the largest weights of all layers together",
-    "uniform": "the same share of the largest in each layer",
+    "uniform": "the same fraction of the largest in each layer",
     "erk": "more in layers with few inputs and outputs (Erdős–Rényi with kernels)",
-    "random": "the same share in each layer, at random",
+    "random": "the same fraction in each layer, at random",
     "snip": "those with the largest |w ∂loss/∂w|",
     "grasp": "those whose removal would lower the gradient most",
 }
@@ -154,7 +154,7 @@ def prune(
     sizes = np.array([a.size for a in weights])
     pooled = method in ("global", "snip", "grasp")
     if minimum and not pooled:
-        raise InputError("minimum", minimum, "0: this method gives each layer its share")
+        raise InputError("minimum", minimum, "0: this method gives each layer the same fraction")
     keep = _budget(chosen, sparsity, minimum)
     scores = _scores(method, model, chosen, loss, key)
     if pooled:

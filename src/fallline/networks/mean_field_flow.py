@@ -54,7 +54,7 @@ class ParticlePath(Result):
 
     @property
     def quality(self) -> Quality:
-        return Quality("risk", float(self.risks[-1]), self.baseline, "the start")
+        return Quality("risk", float(self.risks[-1]), self.baseline, "the initial point")
 
     def __str__(self) -> str:
         first = f", after {self.risks[0]:.3g} at the time {self.times[0]:g}" if len(self.times) > 1 else ""

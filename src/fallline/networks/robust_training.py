@@ -46,7 +46,7 @@ from jaxtyping import Array
 
 from ..core import trees
 from ..core.errors import InputError, check_nonnegative, is_traced
-from ..core.inputs import as_floats, is_nnx_module, split
+from ..core.inputs import is_nnx_module, split
 from ..core.models import as_array, as_tensor, is_tensor, is_torch_module, without_tensors
 from ..core.models.tensors import arrays_in, map_arrays
 from ..core.models.torch_function import as_jax_function
@@ -98,10 +98,7 @@ def adversarial(
     if not callable(loss):
         raise InputError("loss", repr(loss), "a function loss(model, x, y)")
     check_nonnegative("radius", radius)
-    named = zip(("lower", "upper"), box_of(*without_tensors((lower, upper))), strict=True)
-    least, largest = (as_floats(name, bound, "a number or an array", finite=False) for name, bound in named)
-    if not is_traced((least, largest)) and not np.min(least) < np.max(largest):
-        raise InputError("lower", trees.describe(least) if np.ndim(least) else least, "bounds below `upper`")
+    least, largest = box_of(*without_tensors((lower, upper)))
     # The attack refuses other arguments: now, not in the middle of a training.
     jax.eval_shape(lambda x: worst_inputs(jnp.ravel, x, radius, p, steps=steps, key=key), jnp.zeros((1, 1)))
 

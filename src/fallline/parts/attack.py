@@ -105,14 +105,20 @@ def _beside(values: Array, x: Array) -> Array:
 
 
 def box_of(lower: Any, upper: Any) -> tuple[Any, Any]:
-    """The bounds, with infinity for a missing one."""
-    return -math.inf if lower is None else lower, math.inf if upper is None else upper
+    """The bounds as floats, with infinity for a missing one. Raises `InputError` if no number lies between them."""
+    given = {"lower": -math.inf if lower is None else lower, "upper": math.inf if upper is None else upper}
+    low, high = (as_floats(name, bound, "a number or an array", finite=False) for name, bound in given.items())
+    if not is_traced((low, high)):
+        least, largest = np.min(low), np.max(high)
+        if not least <= largest or least == math.inf or largest == -math.inf:
+            raise InputError("lower", trees.describe(low) if np.ndim(low) else low, "bounds of at most `upper`")
+    return low, high
 
 
 def _bounds(lower: Any, upper: Any, x: Array) -> tuple[Array, Array]:
     def checked(name: str, given: Any) -> Array:
         expected = f"a number, or an array that broadcasts to the shape {x.shape} of the inputs"
-        bound = jnp.asarray(as_floats(name, given, expected, finite=False), x.dtype)
+        bound = jnp.asarray(given, x.dtype)
         if bound.ndim > x.ndim or any(n not in (1, m) for n, m in zip(bound.shape[::-1], x.shape[::-1], strict=False)):
             raise InputError(name, trees.describe(bound), expected)
         return bound

@@ -105,7 +105,7 @@ def forecast(
         problem=Residuals(_predict, real(design), real(targets), sigma=(len(targets) / 2) ** 0.5),
         start=lambda key: jnp.asarray(real(np.linalg.lstsq(design, targets)[0])),
         description=f"The next {ahead} values of {name}, from {len(y)}, by the lags {found.lags.tolist()}.",
-        answer="the coefficients of least squares; the value is the share of the variance that the past leaves open",
+        answer="the coefficients of least squares; the value is the unexplained fraction of the variance",
         measure=lambda x: said,
         view=view,
         solver=trust_region(),

@@ -72,7 +72,7 @@ def missing_entries(
         found = file.entries
         kept, source = draw.random(len(found.values)) >= held_out, file.reading.file
     if not kept.any():
-        raise InputError("held_out" if data else "known", held_out if data else known, "a share that leaves entries")
+        raise InputError("held_out" if data else "known", held_out if data else known, "a fraction that leaves entries")
     rows, columns, values = found.rows[kept], found.columns[kept], real(found.values[kept])
     problem = Recovery(Entries(rows, columns, found.shape), values, TwoFactors(rank))
     hidden = Observed(found.rows[~kept], found.columns[~kept], found.values[~kept], found.shape)

@@ -56,7 +56,9 @@ class Unmixing(Problem):
         return self.measure(x)["value"]
 
     def value_and_gradient(self, x: Any) -> Any:
-        raise InputError("problem", "shares", "a problem without constraints; the gap says how good these shares are")
+        raise InputError(
+            "problem", "shares", "a problem without constraints; the gap says how good these abundances are"
+        )
 
     def measure(self, x: Float[Array, "... parts"]) -> dict[str, Float[Array, ""]]:
         rows = x.reshape(len(self.signals), -1)
@@ -140,7 +142,7 @@ def shares(data: str | None = None, noise: float = 0.1) -> Instance:
     signals, parts, names = found
     count, rows = len(parts), signals.reshape(-1, signals.shape[-1])
     if np.linalg.matrix_rank(parts[1:] - parts[0]) < count - 1:
-        warn("some parts are mixtures of others: other shares fit the signals as well as these")
+        warn("some parts are mixtures of others: other abundances fit the signals as well as these")
     # Only distances within the space of the parts depend on the shares.
     basis, triangle = np.linalg.qr(parts.T)
     unit = float(np.max(np.linalg.norm(parts, axis=1))) or 1.0

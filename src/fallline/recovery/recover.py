@@ -101,7 +101,7 @@ def recover(
         return plug_and_play(op, y, prior, noise=noise, steps=steps)
 
     def solve(op: Any) -> Recovered:
-        problem, drawn = Recovery(op, y, structure, loss), check_key(key, "the start")
+        problem, drawn = Recovery(op, y, structure, loss), check_key(key, "the initial point")
         first = _start_of_format_1(problem, x0) if first_format(options.get("checkpoint")) == 1 else x0
         chosen, point = default_solver(problem) if solver is None else solver, begin(problem, first, drawn)
         return run(problem, point, chosen, noise=noise, steps=steps, stop=stop, key=drawn, **options)

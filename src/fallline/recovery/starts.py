@@ -152,7 +152,7 @@ def _real_view(x: Array) -> tuple[Array, Callable[[Array], Array]]:
 def spectral(problem: Recovery, key: Array) -> PyTree:
     """The leading part of A*(y) / gain in the form of the structure; for intensities the eigenvector with w = y."""
     check_problem(problem)
-    key = check_key(key, "the start")
+    key = check_key(key, "the initial point")
     if problem.loss.phaseless:
         return start("spectral")(problem, key)
     return _low_rank(problem, problem.y / problem.gain, key)
@@ -165,7 +165,7 @@ def signs(problem: Recovery, key: Array) -> PyTree:
     the data.
     """
     check_problem(problem)
-    key, y, count = check_key(key, "the start"), jnp.asarray(problem.y), problem.op.count
+    key, y, count = check_key(key, "the initial point"), jnp.asarray(problem.y), problem.op.count
     entry = jnp.sqrt(problem.gain / count)  # the standard deviation of an entry of the operator
     size = robust_radius(y, problem.gain, count) * entry
     return _low_rank(problem, jnp.sign(y) * (size / problem.gain).astype(y.dtype), key)

@@ -95,7 +95,7 @@ def _setting_of(result: Race, about: Mapping[str, Any]) -> Section:
         rows.append((f"solver: {label}", options if solver["name"] == label else f"{solver['name']}: {options}"))
     prices = [f"{oracle} {result.weights[oracle]:g}" for oracle in result.oracles]
     if result.minibatch_share != 1:
-        prices.append(f"a minibatch times its share of the data, {result.minibatch_share:.4g}")
+        prices.append(f"a minibatch times its fraction of the data, {result.minibatch_share:.4g}")
     rows += [("prices", ", ".join(prices)), ("cost", f"{result.cost:g}"), ("seeds", str(about["seeds"]))]
     rows += [("init", about["init"] or ""), ("precision", f"{about['precision']} bits")]
     return Section("What was run", table=[(name, value) for name, value in rows if value])

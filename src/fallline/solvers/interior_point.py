@@ -133,7 +133,7 @@ class InteriorPoint(Solver):
     def check(self, problem: Problem, x: PyTree) -> None:
         assert isinstance(problem, Constrained)
         if (n := trees.flat_size(x) + len(problem.inequalities)) > MOST_COORDINATES:
-            got = f"{n} coordinates and inequalities"
+            got = f"{n} variables and inequalities"
             raise InputError("x0", got, f"at most {MOST_COORDINATES}, whose matrices are dense")
 
     # ---- the problem of x and its slacks -----------------------------------------------------------

@@ -134,12 +134,12 @@ class Race:
     def at(self, cost: Any) -> dict[str, np.ndarray]:
         """The lowest value that each solver reached within a cost, for each key; NaN where there is none yet.
 
-        **Arguments:** `cost`: a number up to the cost of the race, or an array of them, whose axes come last.
+        **Arguments:** `cost`: a number up to the cost of the benchmark, or an array of them, whose axes come last.
 
         **Raises:** `InputError` for a cost beyond that of the race.
         """
         if not np.all(np.asarray(cost) <= self.cost * (1 + _ROUNDING)):
-            raise InputError("cost", cost, f"at most the cost of the race, {self.cost:g}")
+            raise InputError("cost", cost, f"at most the cost of the benchmark, {self.cost:g}")
         return {name: np.stack([curve.best(cost) for curve in curves]) for name, curves in self.curves.items()}
 
     def table(self) -> list[Row]:
@@ -160,7 +160,7 @@ class Race:
         # A run that ended by itself would not change with a larger budget. Any other run is known only up to its end.
         limits = [spent for run, spent in ended if run.status.ending not in _BY_ITSELF]
         cost = min(limits) if limits else max(spent for _, spent in ended)
-        check_positive("cost of the race under these weights", cost)
+        check_positive("cost of the benchmark under these weights", cost)
         return dataclasses.replace(other, cost=cost)
 
     @property
@@ -209,14 +209,14 @@ class Race:
     def __str__(self) -> str:
         weights = ", ".join(f"{oracle} {weight:g}" for oracle, weight in self.weights.items() if oracle in self.oracles)
         if self.minibatch_share != 1:
-            weights += f" times its share of the data, {self.minibatch_share:.4g}"
+            weights += f" times its fraction of the data, {self.minibatch_share:.4g}"
         keys = max(map(len, self.solutions.values()))
         lines = [
             f"lowest {self.measure} within cost {self.cost:g} ({weights}), {keys} {'key' if keys == 1 else 'keys'}"
         ]
         lines += aligned([self.columns, *(row.in_words() for row in self.table())], _WORDS)
         if self.interrupted:
-            lines[0] += "; the race was interrupted before all runs had ended"
+            lines[0] += "; the benchmark was interrupted before all runs had ended"
         return "\n".join(lines)
 
     def __repr__(self) -> str:
@@ -301,7 +301,7 @@ def race(
     solvers, groups = _one_by_one(_usual() if solvers is None else solvers)
     if stop is not None and not isinstance(stop, StoppingRule):
         raise InputError("stop", repr(stop), "a stopping rule, or None")
-    seeds = [check_key(key, "the race") for key in keys]
+    seeds = [check_key(key, "the benchmark") for key in keys]
     starts: list[Any] = [x0(seed) for seed in seeds] if draws_starts(x0) else [x0] * len(seeds)
     setups = {
         name: prepare(problem, starts[0], solver, args, has_aux, steps, stop, seeds[0], None, None)
@@ -372,7 +372,7 @@ def _check_keys(keys: Any) -> tuple[Any, ...]:
         raise InputError("keys", "none", "at least one seed or key")
     known: set[bytes] = set()
     for key in keys:
-        data = np.asarray(jax.random.key_data(check_key(key, "the race"))).tobytes()
+        data = np.asarray(jax.random.key_data(check_key(key, "the benchmark"))).tobytes()
         if data in known:
             raise InputError("keys", f"{key} twice", "each key once")
         known.add(data)

@@ -130,7 +130,7 @@ def sparsity_constrained_ot(
     k = _count(k, *lines.shape, unbalanced is None)
     if batch_size is not None:
         batch_size = min(int(batch_size), len(masses))
-    drawn = check_key(key, "the draws")
+    drawn = check_key(key, "the samples")
     numbers = (None if value is None else real(value, a) for value in (gamma, unbalanced, tolerance))
     given = jax.lax.stop_gradient((lines, masses, sums, *numbers, count(steps)))
     notes = {"by_rows": by_rows, "has_default_gamma": has_default_gamma, "unscaled": unscaled}

@@ -32,10 +32,10 @@ def split_bounds(bounds: Any, n: int) -> tuple[np.ndarray, np.ndarray]:
             pairs = [[np.nan if end is None else np.asarray(end, float).item() for end in pair] for pair in bounds]
             ends = np.broadcast_to(np.array(pairs), (n, 2)).T
     except (TypeError, ValueError):
-        raise InputError("bounds", repr(bounds), f"Bounds, or {n} pairs (min, max), one for each coordinate") from None
+        raise InputError("bounds", repr(bounds), f"Bounds, or {n} pairs (min, max), one for each variable") from None
     lower, upper = np.where(np.isnan(ends), [[-np.inf], [np.inf]], ends)
     if (crossed := np.flatnonzero(~(lower <= upper) | (lower == np.inf) | (upper == -np.inf))).size:
-        got = f"{lower[crossed[0]]:g}, {upper[crossed[0]]:g} at coordinate {crossed[0]}"
+        got = f"{lower[crossed[0]]:g}, {upper[crossed[0]]:g} at variable {crossed[0]}"
         raise InputError("bounds", got, "a lower bound that is at most the upper bound")
     return lower, upper
 

@@ -205,7 +205,9 @@ def nonconvex_demixing(
         warn(f"data: {data.size} numbers for {unknowns} unknowns, so that many answers explain them; measure more")
 
     robust, y = loss == "absolute", jnp.asarray(data if masked else data[None])
-    problem, x0, unit = _prepared(op, y, incoherence, _checked_start(op, x0), check_key(key, "the start"), robust)
+    problem, x0, unit = _prepared(
+        op, y, incoherence, _checked_start(op, x0), check_key(key, "the initial point"), robust
+    )
     solver = PairSubgradient(step_size) if robust else PairDescent(step_size)
     fit: Any = problem  # `run` asks a problem for its misfit alone
     found = run(fit, x0, solver, noise=noise, stop="auto", steps=steps)
@@ -246,7 +248,7 @@ def _checked_start(op: Convolutions, x0: Any) -> str | Pair:
         return x0
     start = as_pair("x0", x0, ((len(op.gain), *op.taps), (len(op.gain), *op.signal)))
     if not is_traced(start) and not all(np.any(np.asarray(a), axis=tuple(range(1, a.ndim))).all() for a in start):
-        raise InputError("x0", "zeros for a source", "a start that can move: filters and signals other than 0")
+        raise InputError("x0", "zeros for a source", "an initial point that can move: filters and signals other than 0")
     return start
 
 

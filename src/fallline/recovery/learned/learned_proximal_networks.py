@@ -251,7 +251,9 @@ def learned_proximal_networks(
         noise = spread / 2
     check_positive("noise", noise)
     if not 1e-3 <= noise / spread <= 100:
-        raise InputError("noise", noise, f"a number in the units of the samples, whose spread is {spread:.3g}")
+        raise InputError(
+            "noise", noise, f"a number in the units of the samples, whose standard deviation is {spread:.3g}"
+        )
     shape, kernel = data.shape[1:], _KERNEL if kind == "convolutional" else 0
     if kernel and not shape:
         raise InputError("kind", repr(kind), "'dense' for samples that are single numbers")

@@ -217,7 +217,10 @@ def matrix_completion(
     sizes = _column_sizes(problem)
     units = np.where(sizes > 0, sizes, 1)
     has_defaults = not psd and step_size is None and isinstance(x0, str) and isinstance(stop, str)
-    has_defaults, drawn = has_defaults and not first_format(options.get("checkpoint")), check_key(key, "the start")
+    has_defaults, drawn = (
+        has_defaults and not first_format(options.get("checkpoint")),
+        check_key(key, "the initial point"),
+    )
 
     def solve(standardize: bool, options: Mapping[str, Any]) -> Recovered:
         posed, chosen, first = problem, method, x0

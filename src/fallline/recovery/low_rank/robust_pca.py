@@ -226,7 +226,7 @@ def robust_pca_start(problem: RobustPCA, key: Array) -> Factors:
     """The truncated SVD of (Y − T_α[Y]) / p, with the square roots of the singular values in each factor."""
     if not isinstance(problem, RobustPCA):
         raise InputError("problem", type(problem).__name__, "a RobustPCA problem")
-    loss, rank, key = problem.loss, problem.structure.rank, check_key(key, "the start")
+    loss, rank, key = problem.loss, problem.structure.rank, check_key(key, "the initial point")
     left, values, right = trimmed_svd(jnp.asarray(problem.y), loss.alpha * loss.seen, rank, key)
     roots = jnp.sqrt(values / loss.seen)
     return Factors(left * roots, right * roots)
@@ -359,7 +359,7 @@ def robust_pca(
     elif standardize:
         raise InputError("standardize", True, "False inside jit")
     units = np.where(sizes > 0, sizes, 1).astype(problem.y.dtype)
-    solver, drawn = trimmed_gradient(step_size, incoherence=incoherence), check_key(key, "the start")
+    solver, drawn = trimmed_gradient(step_size, incoherence=incoherence), check_key(key, "the initial point")
     names = getattr(y, "columns", None)
 
     def solve(standardize: bool, options: Mapping[str, Any]) -> Recovered:

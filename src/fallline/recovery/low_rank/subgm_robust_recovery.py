@@ -320,7 +320,7 @@ def subgm_robust_recovery(
     ```
     """
     problem = Recovery(op, y, PSD(rank), Absolute())
-    drawn = check_key(key, "the start")
+    drawn = check_key(key, "the initial point")
     x0 = begin(problem, small_signs(alpha), drawn)
     # With no limit on the misfit, the solver ends with its schedule. `run` tests the misfit afterwards.
     solver = eqx.tree_at(lambda s: s.noise, subgradient(step_size, _DECAY if decay is None else decay), math.inf)

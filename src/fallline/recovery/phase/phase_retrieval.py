@@ -233,7 +233,7 @@ def phase_retrieval(
     """
     check_choice("method", method, METHODS)
     op, row = as_operator(op), METHODS[method]
-    drawn = check_key(key, "the start")
+    drawn = check_key(key, "the initial point")
     begin = row.start if x0 is None else x0
     if real is not None:
         check_flag("real", real)

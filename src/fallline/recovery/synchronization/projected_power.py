@@ -81,7 +81,9 @@ class PowerRun(eqx.Module, Result):
     def quality(self) -> Quality | None:
         if self.values is None or is_traced(self.values) or np.ndim(self.steps):
             return None
-        return Quality("value", float(self.values[1]), float(self.values[0]), "the start", higher_is_better=True)
+        return Quality(
+            "value", float(self.values[1]), float(self.values[0]), "the initial point", higher_is_better=True
+        )
 
     def __str__(self) -> str:
         if isinstance(self.steps, jax.core.Tracer) or np.ndim(self.steps):
