@@ -75,7 +75,7 @@ def draw_small(row, found):
     """The first figure of a method without any words, to tell it from others at a glance."""
     figure, others = figures.new_figure(2.4, 1.5), figures.new_figure(9, 3)
     axis, first = figure.subplots(), found["claims"][0]
-    for claim, measured in zip(claims_of(row), found["claims"], strict=True):
+    for claim, measured in zip(claims_of(row), found["claims"], strict=False):
         if claim.draw is not None:
             claim.draw(measured["measured"], axis, *(others.add_subplot() for _ in range(claim.panels - 1)))
             break

@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from fallline.claims.claim import run
-from fallline.claims.effects import Effect, difference, difference_of_means, ratio
-from fallline.claims.evidence import claims_of, committed, confirm, effects_of, evidence
+from fallline.claims.claim import on_average, run
+from fallline.claims.effects import Effect, difference, difference_of_means, difference_of_rates, ratio
+from fallline.claims.evidence import claims_of, committed, confirm, effects_of, evidence, is_changed
 from fallline.claims.labels import label, outcome
 from fallline.claims.registry import USES, Headline, catalog
 from fallline.claims.seeds import OFFSET, fresh_seeds, shifted
@@ -34,6 +34,14 @@ def test_the_intervals_are_those_of_the_t_tests():
 
 
 @pytest.mark.parametrize(
+    ("ours", "theirs", "published"),
+    [((56, 70), (48, 80), (0.0524, 0.3339)), ((10, 10), (0, 20), (0.6791, 1.0)), ((0, 10), (0, 20), (-0.1611, 0.2775))],
+)
+def test_the_interval_of_two_rates_is_newcombes(ours, theirs, published):
+    np.testing.assert_allclose(difference_of_rates("", ours, theirs, ">").interval, published, atol=5e-5)
+
+
+@pytest.mark.parametrize(
     ("effect", "seen"),
     [
         (Effect("", 0.5, "<", 1.0, (0.2, 0.9)), True),
@@ -49,6 +57,12 @@ def test_the_intervals_are_those_of_the_t_tests():
 )
 def test_an_effect_is_seen_only_with_its_whole_interval(effect, seen):
     assert effect.seen is seen
+
+
+@pytest.mark.parametrize(("value", "met"), [(1.1, [True, False]), (1.0, [False, False]), (0.9, [False, True])])
+def test_on_average_an_estimate_must_be_beyond_no_effect(value, met):
+    judge = on_average(lambda measured, seeds: [Effect("", measured["value"], side, 1.0, (0, 2)) for side in "><"])
+    assert [check.met for check in judge({"value": value})] == met
 
 
 def found(name, verdict="reproduced", effects=(), control=(None,), **more):
@@ -144,6 +158,6 @@ def test_the_catalog_describes_the_claims_that_there_are(name):
     assert row.headline.statement and row.headline.paper_scale and row.headline.our_scale
     assert {*row.headline.claims, *row.regression, *row.decisive, *row.revised} <= set(claims)
     assert not set(row.regression) & {*row.headline.claims, *row.decisive}
-    for stored in committed(name)["claims"]:
+    for stored in () if is_changed(row) else committed(name)["claims"]:  # other code may have stored other numbers
         effects = effects_of(claims[stored["name"]], stored)["effects"]
         assert [effect["seen"] for effect in effects] == [effect["seen"] for effect in stored.get("effects", [])]

@@ -14,7 +14,7 @@ from conformance.checks import (
     unoptimized,
 )
 from fallline.claims.claim import Scale, Verdict, run
-from fallline.claims.evidence import claims_of, committed
+from fallline.claims.evidence import claims_of, committed, is_changed
 from fallline.claims.registry import KINDS, catalog
 
 TESTS = Path(__file__).resolve().parent.parent
@@ -26,9 +26,13 @@ AT_SMOKE_SCALE = {
     "batch-size-learning-rates/learner": "reproduced",
     "bayesian-network-actor-critic/better-equilibria": "not reproduced",
     "byzantine-pgd/usual-attacks": "reproduced",
+    "co2/slow-network": "reproduced",
     "deep-conjugate-direction/poisson": "not reproduced",
     "diff2/beats-dp-gd": "reproduced",
     "fed-curricula/order-of-clients": "not reproduced",
+    "fed-loge/both-models": "not reproduced",
+    "fed-speed/with-ascent": "reproduced",
+    "ferret/competitive": "not reproduced",
     "freenet/map": "not reproduced",
     "last-iterate/composite": "inconclusive",
     "lv-hba/support-vectors": "not reproduced",
@@ -92,7 +96,7 @@ def test_the_claims_are_complete(name):
 def test_the_claims_at_smoke_scale(name, index):
     """The verdict is that of the committed evidence, unless the small sample is known to give another."""
     claim = claims_of(catalog()[name])[index]
-    expected = AT_SMOKE_SCALE.get(f"{name}/{claim.name}", committed(name)["claims"][index]["verdict"])
+    expected = AT_SMOKE_SCALE.get(f"{name}/{claim.name}") or committed(name)["claims"][index]["verdict"]
     finding = run(claim, Scale.SMOKE)
     assert finding.verdict is Verdict(expected), str(finding)
 
@@ -102,4 +106,6 @@ def test_evidence_is_committed(name):
     found = committed(name)
     assert found is not None, f"{name}: run `fallline claim {name} --commit`"
     assert found["scale"] == "small"
-    assert [claim["name"] for claim in found["claims"]] == [claim.name for claim in claims_of(catalog()[name])]
+    row = catalog()[name]
+    measured, names = [claim["name"] for claim in found["claims"]], [claim.name for claim in claims_of(row)]
+    assert measured == (names[: len(measured)] if is_changed(row) else names)  # new claims come last

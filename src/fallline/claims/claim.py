@@ -19,7 +19,8 @@ from ..core.errors import check_choice
 from .effects import Effects
 
 __all__ = [
-    "KINDS", "Built", "Check", "Checks", "Claim", "Finding", "Measured", "Scale", "Track", "Verdict", "all_of", "run",
+    "KINDS", "Built", "Check", "Checks", "Claim", "Finding", "Measured", "Scale", "Track", "Verdict", "all_of",
+    "on_average", "run",
 ]  # fmt: skip
 
 KINDS = ("rate", "exact recovery", "bound", "invariance", "comparison")
@@ -190,6 +191,20 @@ def _verdict(unmet: Sequence[Check], checks: Sequence[Check], control: Sequence[
     if not any(check.met is False for check in control):
         return Verdict.INCONCLUSIVE, "the control passes too, so the test shows nothing"
     return Verdict.REPRODUCED, "every threshold is met, and the control fails"
+
+
+def on_average(effects: Callable[[Measured, int], Effects]) -> Callable[[Measured], Checks]:
+    """The `judge` of a comparison without thresholds of its own: each estimate must be on the paper's side.
+
+    The effects must not use their second argument, the number of seeds.
+    """
+
+    def judge(measured: Measured) -> Checks:
+        for effect in effects(measured, 0):
+            beyond = effect.null + (1e-9 if effect.relation == ">" else -1e-9)  # so that a tie misses it
+            yield Check(effect.name, effect.value, f"{effect.relation}=", beyond)
+
+    return judge
 
 
 def all_of(verdicts: Iterable[Verdict]) -> Verdict:

@@ -11,7 +11,7 @@ import numpy as np
 
 from ..core.errors import check_choice
 
-__all__ = ["Effect", "Effects", "difference", "difference_of_means", "ratio"]
+__all__ = ["Effect", "Effects", "difference", "difference_of_means", "difference_of_rates", "ratio"]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -78,3 +78,15 @@ def difference_of_means(
     freedom = (runs - 1) * ((a**2 + b**2) ** 2 / (a**4 + b**4) if a or b else 1)
     error = math.sqrt((a**2 + b**2) / (runs - 1))
     return Effect(name, first - second, relation, null, _around(first - second, error, freedom))
+
+
+def difference_of_rates(
+    name: str, ours: tuple[int, int], theirs: tuple[int, int], relation: str, null: float = 0.0
+) -> Effect:
+    """Newcombe's score interval (1998) from two pairs of a number of successes and a number of trials."""
+    from scipy.stats import binomtest
+
+    p, q = (successes / trials for successes, trials in (ours, theirs))
+    a, b = (binomtest(*counts).proportion_ci(method="wilson") for counts in (ours, theirs))
+    interval = p - q - math.hypot(p - a.low, b.high - q), p - q + math.hypot(a.high - p, q - b.low)
+    return Effect(name, p - q, relation, null, interval)

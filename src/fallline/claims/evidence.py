@@ -40,8 +40,8 @@ def confirm(row: Entry, name: str, measure: Callable[[Claim], Finding]) -> Findi
     spec = importlib.import_module(row.claim).__spec__
     assert spec is not None and spec.loader is not None
     module = importlib.util.module_from_spec(spec)  # a copy, whose caches hold nothing of the usual seeds
-    spec.loader.exec_module(module)
     with fresh_seeds() as used:
+        spec.loader.exec_module(module)
         finding = measure(next(claim for claim in module.CLAIMS if claim.name == name))
     return finding if used else None
 

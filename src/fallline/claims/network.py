@@ -11,6 +11,7 @@ from jaxtyping import Array, Float
 
 from ..parts.nets import mlp
 from ..problems.digits import digits
+from .seeds import shifted
 
 __all__ = ["Weights", "losses", "scores", "split", "start"]
 
@@ -42,7 +43,7 @@ def losses(x: Weights, batch: Any) -> Float[Array, " rows"]:
 def split(train: int) -> tuple[tuple[Any, Any], tuple[Any, Any]]:
     """Pixels and labels of so many digits to train on, drawn at random, and of the others to test on."""
     pixels, labels = digits()
-    order = np.random.default_rng(0).permutation(len(labels))
+    order = np.random.default_rng(shifted(0)).permutation(len(labels))
     first, second = (
         (pixels[part].astype(np.float32), labels[part].astype(np.int32)) for part in (order[:train], order[train:])
     )

@@ -25,7 +25,7 @@ from ...parts.k_means import KMeans, assign, k_means_plus_plus, lloyd
 from ...problems.digits import digits
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
-from ..effects import Effect, Effects
+from ..effects import Effect, Effects, difference_of_rates
 from ..seeds import shifted
 from ..statistics import binomial_interval, interval, standard_error
 from ..tables import standardized
@@ -151,6 +151,13 @@ def _draw_hit_rates(measured: Measured, axis: Any) -> None:
     axis.set(xlabel="runs that reach the best objective", xlim=(0, 1))
 
 
+def _more_hits(measured: Measured, seeds: int) -> Effects:
+    for name, runs in measured.items():
+        for seeding in ("random seeds", "k-means++ seeds"):
+            ours, theirs = ((runs[f"{which}, {seeding}"]["hits"], seeds) for which in ("power k-means", "Lloyd"))
+            yield difference_of_rates(f"{name}, {seeding}: hit rate less Lloyd's", ours, theirs, ">")
+
+
 IRIS_AND_WINE = Claim(
     name="iris-and-wine",
     statement="On iris and wine, from random and from k-means++ seeds, power k-means with s0 = −1 reaches the best "
@@ -168,6 +175,7 @@ IRIS_AND_WINE = Claim(
     differs="s fixed at −1e6, which is Lloyd's algorithm",
     judge=_hits_more_often,
     draw=_draw_hit_rates,
+    effects=_more_hits,
 )
 
 
@@ -225,6 +233,11 @@ def _draw_digits(measured: Measured, *axes: Any) -> None:
         axis.locator_params(axis="x", nbins=4)
 
 
+def _better(measured: Measured, seeds: int) -> Effects:
+    for check in _better_than_careful_seeds(measured):
+        yield Effect(check.name, check.value, check.relation[0], 0.0, check.interval)
+
+
 ON_THE_DIGITS = Claim(
     name="digits",
     statement="On the digits (64 pixels, k = 10) power k-means with s0 = −1 from random seeds ends at a lower mean "
@@ -243,6 +256,7 @@ ON_THE_DIGITS = Claim(
     judge=_better_than_careful_seeds,
     draw=_draw_digits,
     panels=2,
+    effects=_better,
 )
 
 

@@ -10,6 +10,8 @@ from ...clustering.estimators import SimpleBinaryClassifier
 from ...problems.digits import digits
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..effects import Effects, difference
+from ..seeds import shifted
 
 __all__ = ["CLAIMS"]
 
@@ -20,37 +22,44 @@ def _digits(scale: Scale, seeds: int) -> Built:
     """Digits in two parts, 70 and 30%, anew for each seed."""
     images, labels = digits()
     images = np.asarray(images, float).reshape(len(images), -1)
-    orders = [np.random.default_rng(seed).permutation(len(labels)) for seed in range(seeds)]
-    bits = (50, 200) if scale is Scale.SMOKE else (20, 50, 100, 200)
+    orders = [np.random.default_rng(shifted(seed)).permutation(len(labels)) for seed in range(seeds)]
     smallest = float(np.bincount(labels).min() / len(labels))
-    return {"images": images, "labels": np.asarray(labels), "orders": orders, "bits": bits}, [
+    return {"images": images, "labels": np.asarray(labels), "orders": orders, "bits": (50, 200)}, [
         Check("fraction of the rarest digit", smallest, ">=", 0.05)
     ]
 
 
 def _accuracies(track: Track, images: Any, labels: Any, orders: Any, bits: Any, shuffled: bool) -> Measured:
-    """The mean accuracy on held-out digits for each number of bits, by level."""
+    """The accuracy on held-out digits for each number of bits, by seed and level."""
     found = {}
     cut = round(0.7 * len(labels))
     for m in track(bits, "numbers of bits"):
-        found[str(m)] = row = []
+        row = []
         for levels in LEVELS:
             scores = []
             for seed, order in enumerate(orders):
                 known = labels[order[:cut]]
                 if shuffled:
-                    known = np.random.default_rng(seed).permutation(known)
-                model = SimpleBinaryClassifier(m, levels, random_state=seed).fit(images[order[:cut]], known)
+                    known = np.random.default_rng(shifted(seed)).permutation(known)
+                model = SimpleBinaryClassifier(m, levels, random_state=shifted(seed)).fit(images[order[:cut]], known)
                 scores.append(model.score(images[order[cut:]], labels[order[cut:]]))
-            row.append(float(np.mean(scores)))
+            row.append(scores)
+        found[str(m)] = np.transpose(row).tolist()
     return found
 
 
 def _rising(measured: Measured) -> Checks:
-    yield Check("accuracy with 200 bits and 8 levels", measured["200"][LEVELS.index(8)], ">=", 0.9)
-    yield Check("accuracy with 50 bits and 4 levels", measured["50"][LEVELS.index(4)], ">=", 0.72)
-    rises = [float(np.min(np.diff(row))) for row in measured.values()]
+    means = {bits: np.mean(rows, axis=0).tolist() for bits, rows in measured.items()}
+    yield Check("accuracy with 200 bits and 8 levels", means["200"][LEVELS.index(8)], ">=", 0.9)
+    yield Check("accuracy with 50 bits and 4 levels", means["50"][LEVELS.index(4)], ">=", 0.72)
+    rises = [float(np.min(np.diff(row))) for row in means.values()]
     yield Check("least rise of the accuracy from one level to the next", min(rises), ">=", 0.0)
+
+
+def _learns(measured: Measured, seeds: int) -> Effects:
+    by_level = dict(zip(LEVELS, np.transpose(measured["200"]), strict=True))
+    yield difference("200 bits: accuracy of one level above chance", by_level[1], 0.1, ">")
+    yield difference("200 bits: accuracy of 8 levels above that of one", by_level[8], by_level[1], ">")
 
 
 DIGITS = Claim(
@@ -61,7 +70,7 @@ DIGITS = Claim(
     kind="comparison",
     source="the paper's experiments on handwritten digits, here those of scikit-learn",
     tolerance="Regression baselines.",
-    seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 20},
+    seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 20},
     build=_digits,
     measure=_accuracies,
     method={"shuffled": False},
@@ -71,6 +80,7 @@ DIGITS = Claim(
     draw=lambda measured, axis: curves(
         axis, {f"{m} bits": row for m, row in measured.items()}, LEVELS, style="o-", xlabel="levels", ylabel="accuracy"
     ),
+    effects=_learns,
 )
 
 

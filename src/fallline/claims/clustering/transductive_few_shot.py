@@ -13,6 +13,8 @@ from jaxtyping import Array, Float
 from ...clustering.transductive_few_shot import transductive_few_shot
 from ...problems.digits import digits
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
+from ..effects import Effects, difference
+from ..seeds import shifted
 
 __all__ = ["CLAIMS"]
 
@@ -31,7 +33,7 @@ def _tasks(scale: Scale, seeds: int) -> Built:
     pixels, labels = np.asarray(images, np.float32).reshape(len(images), -1), np.asarray(labels)
     found = {}
     for shots in (1, 5):
-        draw = np.random.default_rng(0)
+        draw = np.random.default_rng(shifted(0))
         rows = np.stack(
             [
                 [draw.permutation(np.flatnonzero(labels == kind))[: shots + QUERIES] for kind in range(5, 10)]
@@ -72,20 +74,28 @@ def _nearest(points: Any, center: Any, shots: int) -> Float[np.ndarray, " tasks"
 def _scores(track: Track, tasks: Any, center: Any, transductive: bool) -> Measured:
     measured: dict[str, Any] = {}
     for shots, (points, count) in track(tasks.items(), "numbers of labels"):
-        inductive = float(np.mean(_nearest(points, center, count)))
-        row = measured[shots] = {"nearest mean": inductive}
+        inductive = _nearest(points, center, count)
+        row = measured[shots] = {"nearest mean": inductive.tolist()}
         for name, (kind, smoothness) in METHODS.items():
             found = _accuracy(points, center, count, kind, smoothness) if transductive else inductive
-            row[name] = float(np.mean(found))
+            row[name] = np.asarray(found).tolist()
     return measured
 
 
 def _in_order(measured: Measured) -> Checks:
-    one, five = measured["1"], measured["5"]
+    one, five = ({name: float(np.mean(tasks)) for name, tasks in measured[shots].items()} for shots in "15")
     yield Check("one label: k-means over the nearest mean", one["k-means"] - one["nearest mean"], ">=", 0.04)
     yield Check("one label: SLK-means over k-means", one["SLK-means"] - one["k-means"], ">=", 0.0)
     yield Check("one label: SLK-MS over k-modes", one["SLK-MS"] - one["k-modes"], ">=", 0.0)
     yield Check("five labels: SLK-means over k-means", five["SLK-means"] - five["k-means"], ">=", 0.01)
+
+
+def _gains(measured: Measured, seeds: int) -> Effects:
+    for shots, row in measured.items():
+        for other in ("nearest mean", "k-means"):
+            yield difference(
+                f"{shots}-shot: accuracy of SLK-means less that of {other}", row["SLK-means"], row[other], ">"
+            )
 
 
 ORDER = Claim(
@@ -96,7 +106,8 @@ ORDER = Claim(
     "accuracy, or add less than a point with five labels.",
     kind="comparison",
     source="the tables on mini-ImageNet, whose features are not at hand; here the pixels of scikit-learn's digits",
-    tolerance="Regression baselines.",
+    tolerance="Regression baselines. The intervals are over the tasks. The weight of the Laplacian term is 0.7 in all "
+    "of them; the baselines have no setting to tune.",
     seeds={Scale.SMOKE: 100, Scale.SMALL: 200, Scale.FULL: 10_000},
     build=_tasks,
     measure=_scores,
@@ -105,6 +116,7 @@ ORDER = Claim(
     differs="the nearest mean of labeled points in place of every method",
     judge=_in_order,
     precision=32,
+    effects=_gains,
 )
 
 CLAIMS = (ORDER,)

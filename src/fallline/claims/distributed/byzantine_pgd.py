@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -34,6 +35,8 @@ from ...distributed.rules import Gradient, Step
 from ...distributed.sharded import Sharded
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..effects import Effects, difference
+from ..seeds import shifted
 
 __all__ = ["CLAIMS"]
 
@@ -41,7 +44,7 @@ RADIUS, SMALL_RADIUS, STEP_SIZE = 1.0, 0.02, 0.2
 _THIN = 5  # rounds between two points of a picture
 
 
-@dataclasses.dataclass(frozen=True)
+@dataclasses.dataclass(frozen=True, eq=False)
 class Attacked:
     """One problem under attack: `left` says how far above a minimum a point is, as the claim measures it."""
 
@@ -56,22 +59,27 @@ class Attacked:
         """Gradient descent on the robust aggregates: the baseline."""
         server = Step(optax.sgd, learning_rate=STEP_SIZE)
         solver = Round(Gradient(), Plain(), aggregator or self.aggregator, None, server, attack=self.attack)
-        return loop.run(self.problem, self.start, solver, steps=rounds, key=0)
+        return loop.run(self.problem, self.start, solver, steps=rounds, key=shifted(0))
 
     def perturbed(self, radius: float, seed: int, aggregator: Aggregator | None = None) -> Any:
         """A run of ByzantinePGD."""
         how: dict[str, Any] = {"radius": radius, "attack": self.attack, **self.parameters}
         solver = byzantine_pgd(STEP_SIZE, aggregator or self.aggregator, **how)
-        return loop.run(self.problem, self.start, solver, steps=5000, key=seed)
+        return loop.run(self.problem, self.start, solver, steps=5000, key=shifted(seed))
+
+
+@functools.cache  # a claim and its control share runs
+def _run(instance: Attacked, radius: float | None, seed: int) -> Any:
+    return instance.descent(500) if radius is None else instance.perturbed(radius, seed)
 
 
 def _ends(track: Track, instances: Sequence[Attacked], radius: float) -> Measured:
     """What each of three methods leaves, for all seeds; the objective on the way for the first."""
     seeds = [
         {
-            "robust gradient descent": one.descent(500),
-            "small radius": one.perturbed(SMALL_RADIUS, seed),
-            "ByzantinePGD": one.perturbed(radius, seed),
+            "robust gradient descent": _run(one, None, seed),
+            "small radius": _run(one, SMALL_RADIUS, seed),
+            "ByzantinePGD": _run(one, radius, seed),
         }
         for seed, one in enumerate(track(instances, "seeds"))
     ]
@@ -135,7 +143,7 @@ def _tilted(x: Array, offsets: Array) -> Array:
 
 def _quartic(seed: int, workers: int, aggregator: Aggregator, attack: Attack) -> Attacked:
     """Worker i's gradient is the population's and an offset N(0, 0.2² I) of its own."""
-    offsets = 0.2 * np.random.default_rng(seed).standard_normal((workers, 1, DIMENSION))
+    offsets = 0.2 * np.random.default_rng(shifted(seed)).standard_normal((workers, 1, DIMENSION))
     start = np.where(WAY_OUT > 0, 0.01, 1.0)
     return Attacked(Sharded(_tilted, offsets), start, aggregator, attack, PARAMETERS, lambda x: float(_population(x)))
 
@@ -155,6 +163,12 @@ def _separated(measured: Measured) -> Checks:
     yield Check("least F of robust gradient descent", min(left["robust gradient descent"]), ">=", 0.0)
     yield Check("least F with the small radius", min(left["small radius"]), ">=", 0.0)
     yield Check("largest F of ByzantinePGD", max(left["ByzantinePGD"]), "<=", -2.1)
+
+
+def _ends_lower(measured: Measured, seeds: int) -> Effects:
+    left = measured["left"]
+    for name in ("robust gradient descent", "small radius"):
+        yield difference(f"final F of ByzantinePGD less that with {name}", left["ByzantinePGD"], left[name], "<")
 
 
 SEEDS = {Scale.SMOKE: 2, Scale.SMALL: 8, Scale.FULL: 50}
@@ -178,6 +192,7 @@ def _claim(name: str, rule: str, words: str, make: Callable[[int], Aggregator], 
         differs="the radius of the setting without Byzantine workers, 0.02, in place of 1.0",
         judge=_separated,
         draw=_draw,
+        effects=_ends_lower,
     )
 
 
@@ -309,7 +324,7 @@ def _cells(seed: int) -> tuple[Attacked, float]:
     from sklearn.datasets import load_breast_cancer
 
     data = load_breast_cancer(return_X_y=True)[0]
-    rows = data[np.random.default_rng(seed).permutation(len(data))[: len(data) // CLINICS * CLINICS]]
+    rows = data[np.random.default_rng(shifted(seed)).permutation(len(data))[: len(data) // CLINICS * CLINICS]]
     rows = (rows - rows.mean(axis=0)) / rows.std(axis=0)
     values, vectors = np.linalg.eigh(rows.T @ rows / rows.size)
     rows, values = rows @ vectors[:, ::-1] / np.sqrt(rows.shape[1]), values[::-1]

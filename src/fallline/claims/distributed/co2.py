@@ -1,8 +1,6 @@
 """CO2 on handwritten digits: what the delay costs, and when the penalty helps. A benchmark has the clock.
 
-The first run had
-pixels from 0 to 1, and CO2 was unstable there. After that look the pixels were centered; `raw-pixels` keeps the first
-experiment.
+All claims but `raw-pixels` center the pixels: without its penalty CO2 is unstable on pixels from 0 to 1.
 """
 
 from __future__ import annotations
@@ -13,9 +11,13 @@ from typing import Any
 
 from ...core import loop
 from ...distributed.co2 import co2
-from ...distributed.sharded import Sharded
-from ..claim import Built, Check, Claim, Measured, Scale, Track
+from ...distributed.sharded import Sharded, shard
+from ..claim import Built, Check, Claim, Measured, Scale, Track, on_average
 from ..drawing import curves
+from ..effects import Effects, difference, ratio
+from ..seeds import shifted
+from ..tuning import tuned
+from .accuracy import accuracy, centered_split
 from .digits import digits, network
 
 __all__ = ["CLAIMS"]
@@ -34,7 +36,8 @@ def _losses(track: Track, problem: Sharded, seeds: int, beside: dict[str, Any], 
         solver = co2(**{**options, **changes})
         how = dict[str, Any](steps=600 // solver.local_steps, every=20 // solver.local_steps)
         found[name] = [
-            loop.run(problem, network(seed), solver, key=seed, **how).history["value"].tolist() for seed in range(seeds)
+            loop.run(problem, network(seed), solver, key=seed, **how).history["value"].tolist()
+            for seed in map(shifted, range(seeds))
         ]
     return found
 
@@ -130,4 +133,73 @@ RAW = dataclasses.replace(
     "the first run the penalty more than halved the loss on these pixels, and at γ = 1.6 it left a loss of 0.46.",
 )
 
-CLAIMS = (DELAY, RAW, STEADIES, HELPS)
+# ---- a slow network -------------------------------------------------------------------------------
+
+STEPS, EXCHANGE = 600, 10  # the time for training, and that of one exchange, in local steps
+STEP_SIZES = (0.2, 0.4, 0.8, 1.6, 3.2)
+
+
+def _slow_network(scale: Scale, seeds: int) -> Built:
+    train, test = centered_split(1440)
+    problem = Sharded(digits(1, None).loss, shard(train, 8), 8)
+
+    @functools.cache
+    def runs(rounds: int, **options: Any) -> dict[str, Any]:
+        def run(step_size: float, seed: int) -> dict[str, float]:
+            end = loop.run(problem, network(seed), co2(step_size, **options), steps=rounds, key=seed, every=10)
+            return {"loss": float(end.value), "accuracy": accuracy(end.x, test)}
+
+        return tuned(run, (0.8,) if scale is Scale.SMOKE else STEP_SIZES, seeds, lambda end: end["loss"])
+
+    return {"runs": runs}, []
+
+
+def _in_equal_time(track: Track, runs: Any, overlap: bool) -> Measured:
+    """CO2 and SlowMo after the same simulated time; and SGD after as many steps, whatever its exchanges take."""
+    waiting = runs(STEPS // (10 + EXCHANGE), overlap=False, penalty=None)
+    return {
+        "CO2": runs(STEPS // max(10, EXCHANGE)) if overlap else waiting,
+        "SlowMo": waiting,
+        "SGD": runs(STEPS, overlap=False, penalty=None, momentum=0, local_steps=1),
+    }
+
+
+def _ends(measured: Measured, what: str, *names: str) -> list[list[float]]:
+    return [[run[what] for run in measured[name]["runs"]] for name in names]
+
+
+def _sooner_and_as_good(measured: Measured, seeds: int) -> Effects:
+    ours, theirs = _ends(measured, "loss", "CO2", "SlowMo")
+    yield ratio("training loss over SlowMo's in the same time", ours, theirs, "<")
+    ours, theirs = _ends(measured, "accuracy", "CO2", "SGD")
+    yield difference("test accuracy less SGD's", ours, theirs, ">", -0.01)
+
+
+def _draw_ends(measured: Measured, axis: Any) -> None:
+    lines = dict(zip(measured, _ends(measured, "loss", *measured), strict=True))
+    curves(axis, lines, style="o", yscale="log", xlabel="seed", ylabel="final training loss")
+
+
+SLOW_NETWORK = Claim(
+    name="slow-network",
+    statement="Where an exchange takes as long as ten local steps, CO2 reaches a lower training loss in the same time "
+    "than SlowMo, which waits for it, and is as accurate as SGD that exchanges at each of as many steps.",
+    refuted_by="a loss that is not below SlowMo's, or a test accuracy more than 1 point below SGD's.",
+    kind="comparison",
+    source="the abstract; here scikit-learn's digits, a network 64–32–10, 8 workers",
+    tolerance="As accurate means within 1 point. Each method has the best of five step sizes. The clock is simulated "
+    "and assumes full overlap; `benchmarks/distributed/co2.py` measures the real one.",
+    seeds={Scale.SMOKE: 2, Scale.SMALL: 10, Scale.FULL: 30},
+    precision=32,
+    build=_slow_network,
+    measure=_in_equal_time,
+    method={"overlap": True},
+    control={"overlap": False},
+    differs="the workers wait for each exchange, which is SlowMo",
+    judge=on_average(_sooner_and_as_good),
+    draw=_draw_ends,
+    effects=_sooner_and_as_good,
+)
+
+
+CLAIMS = (DELAY, RAW, STEADIES, HELPS, SLOW_NETWORK)

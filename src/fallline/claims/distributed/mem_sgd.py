@@ -30,6 +30,8 @@ from ...distributed.sharded import Sharded
 from ...parts.averaging import Averaged
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..effects import Effects, ratio
+from ..seeds import shifted
 from ..statistics import geometric_mean
 from ..tables import standardized
 
@@ -78,7 +80,7 @@ class Logistic:
         for seed in range(self.seeds):
             with warnings.catch_warnings():  # one of the claims is on a shift that is too small
                 warnings.filterwarnings("ignore", "shift: ")
-                run = loop.run(self.problem, x0, solver, key=seed, **how)
+                run = loop.run(self.problem, x0, solver, key=shifted(seed), **how)
             row["excess"].append([float(v) - self.least for v in run.history["value"]])
         return row
 
@@ -153,7 +155,7 @@ def _identity(instance: Logistic, link: str) -> float:
     solver = instance.solver(link, instance.shift)
     adding = eqx.tree_at(lambda s: s.solver.worker, solver, Adding(solver.solver.worker.step_size))  # type: ignore[attr-defined]
     x0 = np.zeros(instance.dimension)
-    state = loop.run(instance.problem, x0, adding, steps=instance.problem.size, key=0, stop=None).state.inner
+    state = loop.run(instance.problem, x0, adding, steps=instance.problem.size, key=shifted(0), stop=None).state.inner
     kept = 0 if state.uplink is None else np.sum(state.uplink, axis=(0, 1))
     return float(np.max(np.abs(state.x - kept - (x0 - np.sum(state.worker, axis=0)))))
 
@@ -179,6 +181,11 @@ def _as_good(measured: Measured) -> Checks:
     yield Check("bytes of SGD over those of top-1", measured["SGD"]["bytes"] / measured["top-1"]["bytes"], ">=", 20)
 
 
+def _at_the_same_rate(measured: Measured, seeds: int) -> Effects:
+    for name in ("top-1", "random-1"):
+        yield ratio(f"final suboptimality of {name} over SGD's", _ratios(measured, name), 1.0, "<", 2.0)
+
+
 MEMORY = Claim(
     name="memory",
     statement="With error feedback, sending one coordinate of 31 in each step, the largest or one at random, converges "
@@ -187,9 +194,10 @@ MEMORY = Claim(
     "examples; one below 100 times that without error feedback; or x − m that is not x₀ less all steps.",
     kind="comparison",
     source="Theorem 2.4 and Figure 2; breast cancer in place of epsilon and RCV1, λ = 1/n, γ = 2, a = d",
-    tolerance="Regression baselines. 1e-10: rounding of 569 sums of numbers up to 37. 20 times fewer bytes: 31 "
-    "numbers of 64 bits against one and an index of 32.",
-    seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 10},
+    tolerance="The same rate means a suboptimality within a factor of 2, which at the rate 1/T is twice the steps. All "
+    "methods have the theorem's step sizes. The thresholds are regression baselines. 1e-10: rounding of 569 sums of "
+    "numbers up to 37. 20 times fewer bytes: 31 numbers of 64 bits against one and an index of 32.",
+    seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 10},
     build=_on_cancer,
     measure=_memory,
     method={"suffix": ""},
@@ -197,6 +205,7 @@ MEMORY = Claim(
     differs="without error feedback",
     judge=_as_good,
     draw=_draw_excess,
+    effects=_at_the_same_rate,
 )
 
 
@@ -333,7 +342,7 @@ PARALLEL = Claim(
     kind="comparison",
     source="Algorithm 2 and Figure 4 (near-linear speed-up to about 10 cores); delays are drawn, there are no threads",
     tolerance="3, in the geometric mean over the seeds: as for random-1, no two draw the same examples.",
-    seeds=MEMORY.seeds,
+    seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 10},
     build=_cores,
     measure=_parallel,
     method={"link": "top-1"},

@@ -38,7 +38,7 @@ def corridor(regions: int, seed: int, stretch: int = 10) -> tuple[np.ndarray, np
     some = np.union1d(np.flatnonzero(j - i <= 2), draw.permutation(alike)[: round(0.3 * len(alike))])
     i, j, centers = i[some], j[some], readings[:, :TRAINING].mean(1)
     graph = Graph(np.c_[i, j], 1 / (1 + np.linalg.norm(centers[i] - centers[j], axis=1)))
-    features = np.asarray(fourier_features(6, FEATURES, 1.8, key=seed)(readings))
+    features = np.asarray(fourier_features(6, FEATURES, 1.8, key=shifted(seed))(readings))
     return features[:, :TRAINING], features[:, TRAINING:], graph
 
 

@@ -17,6 +17,8 @@ from ...distributed.sharded import Sharded, shard
 from ...distributed.unreliable_network import mixing_constants, unreliable_network
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..effects import Effects, difference
+from ..seeds import shifted
 from .accuracy import accuracy, centered_split
 from .digits import digits, network
 
@@ -30,14 +32,14 @@ def _splits(scale: Scale, seeds: int) -> Built:
     shards = {"by label": shard(train, WORKERS, by=train[1]), "even": shard(train, WORKERS)}
 
     @functools.cache
-    def runs(dealt: str, average: str) -> dict[str, list[float]]:
-        problem, found = Sharded(loss, shards[dealt], 16), np.zeros((3, len(RATES)))
-        for (k, rate), seed in itertools.product(enumerate(RATES), range(seeds)):
-            run = loop.run(
-                problem, network(seed), unreliable_network(0.5, rate, average=average), steps=400, key=seed, every=400
-            )
-            found[:, k] += np.array([run.value, accuracy(run.state.models, test), run.state.disagreement]) / seeds
-        return dict(zip(("loss", "accuracy", "disagreement"), found.tolist(), strict=True))
+    def runs(dealt: str, average: str) -> dict[str, Any]:
+        problem, found = Sharded(loss, shards[dealt], 16), np.zeros((3, len(RATES), seeds))
+        for (k, rate), i in itertools.product(enumerate(RATES), range(seeds)):
+            solver, seed = unreliable_network(0.5, rate, average=average), shifted(i)
+            run = loop.run(problem, network(seed), solver, steps=400, key=seed, every=400)
+            found[:, k, i] = run.value, accuracy(run.state.models, test), run.state.disagreement
+        means = dict(zip(("loss", "accuracy", "disagreement"), found.mean(axis=2).tolist(), strict=True))
+        return {**means, "accuracy by seed": found[1].tolist()}
 
     most = max(len(np.unique(own)) for own in shards["by label"][1])
     others = ("gradients",) if scale is Scale.SMOKE else ("gradients", "gradients or zero")
@@ -50,7 +52,7 @@ def _tables(
     track: Track, runs: Callable[..., Any], others: tuple[str, ...], splits: list[str], average: str
 ) -> Measured:
     return {
-        dealt: {"models": runs(dealt, average), **{name: runs(dealt, name) for name in others}}
+        dealt: {"models": runs(dealt, average), **{name: runs(dealt, name) for name in others if dealt == "by label"}}
         for dealt in track(splits, "splits")
     }
 
@@ -75,6 +77,11 @@ def _draw(measured: Measured, left: Any, right: Any) -> None:
     right.set_yscale("log")
 
 
+def _as_accurate(measured: Measured, seeds: int) -> Effects:
+    reliable, _, lossy = measured["by label"]["models"]["accuracy by seed"]
+    yield difference("accuracy with 30% of the messages lost, less that with none", lossy, reliable, ">", -0.01)
+
+
 HOLDS = Claim(
     name="holds",
     statement="With 30 % of all messages lost, 16 workers who average their models are as accurate as on a reliable "
@@ -83,9 +90,10 @@ HOLDS = Claim(
     refuted_by="more than 1 point of accuracy lost, or a loss at 10 % that is 5 % above the reliable one.",
     kind="comparison",
     source="the experiments, here on scikit-learn's digits with a network 64–32–10 and 400 rounds",
-    tolerance="Regression baselines. Means over the seeds. The pixels were centered after a first run: with pixels "
-    "from 0 to 1 the figures were 0.8, 83 and 1.07, of which the last one misses.",
-    seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 20},
+    tolerance="As accurate means within 1 point, at the same step size. The thresholds are regression baselines for "
+    "means over the seeds. The pixels are centered; with pixels from 0 to 1 the loss at 10% is 1.07 times the reliable "
+    "one, which misses its threshold.",
+    seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 20},
     precision=32,
     build=_splits,
     measure=_tables,
@@ -95,6 +103,7 @@ HOLDS = Claim(
     judge=_holds,
     draw=_draw,
     panels=2,
+    effects=_as_accurate,
 )
 
 

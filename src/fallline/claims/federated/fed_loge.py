@@ -13,8 +13,11 @@ from ...federated.clients import dirichlet_split
 from ...federated.fed_loge import fed_loge, sparse_classifier
 from ...federated.local import fed_avg
 from ...federated.train import train
-from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
+from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track, on_average
 from ..drawing import COLORS, curves
+from ..effects import Effects, difference
+from ..seeds import shifted
+from ..tuning import tuned
 from .handwriting import accuracy, losses, network, testing, training
 
 __all__ = ["CLAIMS"]
@@ -27,11 +30,16 @@ def _by_class(model: Any) -> Any:
     return np.array([accuracy(model, testing(), testing()[1] == digit) for digit in range(10)], float)
 
 
-def _long_tail(scale: Scale, seeds: int) -> Built:
+def _clients() -> tuple[list[Any], Any]:
+    """Ten clients, and the fraction of all rows that each has of each class."""
     pixels, labels = training()
     rows = np.concatenate([np.flatnonzero(labels == digit)[:count] for digit, count in enumerate(COUNTS)])
-    clients = dirichlet_split((pixels[rows], labels[rows]), labels[rows], 10, 0.5, least=20)
-    mixtures = np.array([np.bincount(own, minlength=10) for _, own in clients]) / len(rows)
+    clients = dirichlet_split((pixels[rows], labels[rows]), labels[rows], 10, 0.5, least=20, key=shifted(0))
+    return clients, np.array([np.bincount(own, minlength=10) for _, own in clients]) / len(rows)
+
+
+def _long_tail(scale: Scale, seeds: int) -> Built:
+    clients, mixtures = _clients()
 
     def run(seed: int) -> dict[str, Any]:
         start, how = network(seed, 128, 64), dict[str, Any](rounds=60, batch_size=16, held_out=0, key=seed)
@@ -66,8 +74,8 @@ def _gains(measured: Measured) -> Checks:
 
 ALIGNMENT = Claim(
     name="alignment",
-    statement="Equal norms in the common head help the rare classes, and at home a client's own model beats the "
-    "common one. That the fixed head beats FedAvg is not claimed: in a pilot run they tied.",
+    statement="Equal norms in the common head help the rare classes, and on its own mixture of classes a client's "
+    "model beats the common one.",
     refuted_by="less than 2 points for the rare classes, a loss over all classes, or less than 1 point at home.",
     kind="comparison",
     source="the experiments on long-tailed CIFAR; here 380 to 4 digits a class, a network 784–128–64–10, 10 clients",
@@ -127,4 +135,60 @@ GEOMETRY = Claim(
     draw=_draw_cosines,
 )
 
-CLAIMS = (ALIGNMENT, GEOMETRY)
+STEP_SIZES = (0.03, 0.1, 0.3)
+
+
+def _contest(scale: Scale, seeds: int) -> Built:
+    clients, mixtures = _clients()
+    step_sizes, rounds = ((0.1,), 20) if scale is Scale.SMOKE else (STEP_SIZES, 60)
+
+    @functools.cache
+    def runs(factory: Any) -> dict[str, Any]:
+        def run(step_size: float, seed: int) -> dict[str, float]:
+            how = dict[str, Any](rounds=rounds, batch_size=16, held_out=0, key=seed)
+            fit = train(losses, network(seed, 128, 64), clients, factory(step_size, **LOCAL), **how)
+            common = _by_class(fit.common if factory is fed_loge else fit.x)
+            own = np.array([_by_class(fit.model(i)) for i in range(10)]) if factory is fed_loge else common
+            return {"global": float(common.mean()), "personal": float(np.sum(mixtures * own))}
+
+        return tuned(run, step_sizes, seeds, lambda end: -end["global"] - end["personal"])
+
+    return {"runs": runs}, []
+
+
+def _both_better(measured: Measured, seeds: int) -> Effects:
+    for model, on in (("global", "balanced classes"), ("personal", "each client's mixture of classes")):
+        ours, theirs = ([end[model] for end in measured[name]["runs"]] for name in ("FedLoGe", "FedAvg"))
+        yield difference(f"{model} accuracy on {on}, less FedAvg's", ours, theirs, ">")
+
+
+def _draw_ends(measured: Measured, *axes: Any) -> None:
+    for axis, model in zip(axes, ("global", "personal"), strict=True):
+        lines = {name: [end[model] for end in one["runs"]] for name, one in measured.items()}
+        curves(axis, lines, style="o", xlabel="seed", ylabel=f"{model} accuracy")
+
+
+BOTH = Claim(
+    name="both-models",
+    statement="On long-tailed data FedLoGe's global model is more accurate than FedAvg's on balanced classes, and its "
+    "personal models are on each client's own mixture of classes.",
+    refuted_by="either accuracy not above that of FedAvg's model.",
+    kind="comparison",
+    source="the abstract; here 380 to 4 digits of MNIST a class, a network 784–128–64–10, 10 clients",
+    tolerance="Any gain counts. Each method has the best of three step sizes, by the sum of both accuracies. FedAvg's "
+    "model is not fine-tuned for the clients.",
+    seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 20},
+    precision=32,
+    build=_contest,
+    measure=lambda track, runs, factory: {"FedLoGe": runs(factory), "FedAvg": runs(fed_avg)},
+    method={"factory": fed_loge},
+    control={"factory": fed_avg},
+    differs="one head that is trained and averaged, which is FedAvg",
+    judge=on_average(_both_better),
+    draw=_draw_ends,
+    panels=2,
+    effects=_both_better,
+)
+
+
+CLAIMS = (ALIGNMENT, GEOMETRY, BOTH)

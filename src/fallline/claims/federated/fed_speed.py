@@ -13,8 +13,10 @@ from ...core import loop
 from ...federated.clients import Clients
 from ...federated.fed_speed import fed_speed
 from ...federated.local import fed_avg
-from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
+from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track, on_average
 from ..drawing import curves
+from ..effects import Effects, difference
+from ..tuning import tuned
 from .handwriting import accuracies, divided, network
 
 __all__ = ["CLAIMS"]
@@ -123,4 +125,62 @@ ACCURACY = Claim(
     draw=lambda measured, axis: curves(axis, measured, xlabel="round", ylabel="test accuracy", ylim=(0.7, 1)),
 )
 
-CLAIMS = (NO_DRIFT, ACCURACY)
+STEP_SIZES = (0.03, 0.1, 0.3)
+
+
+def _late(curve: list[float]) -> float:
+    """The mean accuracy in the last third of the rounds; single rounds vary with the sampled clients."""
+    return float(np.mean(curve[-len(curve) // 3 :]))
+
+
+def _contest(scale: Scale, seeds: int) -> Built:
+    step_sizes, rounds = ((0.1,), 20) if scale is Scale.SMOKE else (STEP_SIZES, 60)
+
+    @functools.cache
+    def runs(factory: Any, **options: Any) -> dict[str, Any]:
+        def run(step_size: float, seed: int) -> list[float]:
+            method = factory(step_size, local_steps=20, sampled=10, optimizer=_with_decay, **options)
+            return accuracies(method, network(seed, 64), divided(50, 0.1, seed), 32, rounds, seed)
+
+        return tuned(run, step_sizes, seeds, lambda curve: -_late(curve))
+
+    return {"runs": runs}, []
+
+
+def _beside_fed_avg(track: Track, runs: Any, is_whole: bool) -> Measured:
+    ours = runs(fed_speed, proximal_step=10.0, radius=0.1) if is_whole else runs(fed_avg)
+    return {"FedSpeed": ours, "FedAvg": runs(fed_avg)}
+
+
+def _more_accurate(measured: Measured, seeds: int) -> Effects:
+    ours, theirs = ([_late(curve) for curve in measured[name]["runs"]] for name in ("FedSpeed", "FedAvg"))
+    yield difference("test accuracy in the last third of the rounds, less FedAvg's", ours, theirs, ">")
+
+
+def _draw_runs(measured: Measured, axis: Any) -> None:
+    lines = {name: one["runs"] for name, one in measured.items()}
+    curves(axis, lines, xlabel="round", ylabel="test accuracy", ylim=(0.7, 1))
+
+
+WITH_ASCENT = Claim(
+    name="with-ascent",
+    statement="With its correction and its ascent step, 20 local steps and 50 clients who each have few classes, "
+    "FedSpeed is more accurate than FedAvg after as many rounds.",
+    refuted_by="a test accuracy in rounds 40 to 60 that is not above FedAvg's.",
+    kind="comparison",
+    source="the abstract; here MNIST, a network 784–64–10, Dirichlet 0.1, 10 clients in a round, λ = 10, ρ = 0.1",
+    tolerance="Any gain counts. Each method has the best of three step sizes. A step of FedSpeed takes two gradients.",
+    seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 20},
+    precision=32,
+    build=_contest,
+    measure=_beside_fed_avg,
+    method={"is_whole": True},
+    control={"is_whole": False},
+    differs="no correction, proximal term or ascent, which is FedAvg",
+    judge=on_average(_more_accurate),
+    draw=_draw_runs,
+    effects=_more_accurate,
+)
+
+
+CLAIMS = (NO_DRIFT, ACCURACY, WITH_ASCENT)

@@ -14,9 +14,11 @@ from ...federated.clients import dirichlet_split
 from ...federated.directions import budgets, decode, encode, relative_error
 from ...federated.ferret import ferret
 from ...federated.local import fed_avg
-from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
+from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track, on_average
 from ..drawing import curves
+from ..effects import Effects, difference
 from ..network import split
+from ..tuning import tuned
 from .handwriting import accuracies, network
 
 __all__ = ["CLAIMS"]
@@ -123,4 +125,66 @@ ERROR_LAW = Claim(
     draw=_draw_errors,
 )
 
-CLAIMS = (FEW_NUMBERS, ERROR_LAW)
+# ---- against FedAvg -------------------------------------------------------------------------------
+
+STEP_SIZES = (0.1, 0.3, 1.0)
+
+
+def _contest(scale: Scale, seeds: int) -> Built:
+    data, test = split(1400)
+    step_sizes, rounds = ((0.3,), 20) if scale is Scale.SMOKE else (STEP_SIZES, 60)
+
+    def runs(factory: Any, step_sizes: tuple[float, ...] = step_sizes, **options: Any) -> dict[str, Any]:
+        def run(step_size: float, seed: int) -> list[float]:
+            clients = dirichlet_split(data, data[1], 10, 0.5, key=seed)
+            return accuracies(
+                factory(step_size, **options), network(seed, 64, inputs=64), clients, 16, rounds, seed, test
+            )
+
+        return tuned(run, step_sizes, seeds, lambda curve: -curve[-1])
+
+    saved = trees.flat_size(network(0, 64, inputs=64)) / 200
+    return {"runs": functools.cache(runs)}, [
+        Check("numbers that a client of FedAvg sends over Ferret's", saved, ">=", 20)
+    ]
+
+
+def _beside_fed_avg(track: Track, runs: Any, redrawn: bool) -> Measured:
+    ours = runs(ferret, directions=200)
+    if not redrawn:
+        ours = runs(ferret, (ours["setting"],), directions=200, redrawn=False)
+    return {"Ferret": ours, "FedAvg": runs(fed_avg)}
+
+
+def _is_competitive(measured: Measured, seeds: int) -> Effects:
+    ours, theirs = ([curve[-1] for curve in measured[name]["runs"]] for name in ("Ferret", "FedAvg"))
+    yield difference("final test accuracy less FedAvg's", ours, theirs, ">", -0.02)
+
+
+def _draw_runs(measured: Measured, axis: Any) -> None:
+    curves(axis, {name: one["runs"] for name, one in measured.items()}, xlabel="round", ylabel="test accuracy")
+
+
+COMPETITIVE = Claim(
+    name="competitive",
+    statement="With 200 numbers in a message, 24 times fewer than with FedAvg, Ferret is about as accurate after the "
+    "same 60 rounds.",
+    refuted_by="a test accuracy more than 2 points below FedAvg's.",
+    kind="comparison",
+    source="the abstract; here scikit-learn's digits, a network 64–64–10 trained from scratch, 10 clients",
+    tolerance="Competitive accuracy means within 2 points. Each method has the best of three local step sizes, and its "
+    "default server step.",
+    seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 20},
+    precision=32,
+    build=_contest,
+    measure=_beside_fed_avg,
+    method={"redrawn": True},
+    control={"redrawn": False},
+    differs="the same directions in all rounds",
+    judge=on_average(_is_competitive),
+    draw=_draw_runs,
+    effects=_is_competitive,
+)
+
+
+CLAIMS = (FEW_NUMBERS, ERROR_LAW, COMPETITIVE)

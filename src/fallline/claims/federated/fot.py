@@ -10,44 +10,72 @@ import numpy as np
 from ...federated.fot import fot
 from ...federated.local import fed_avg
 from ...federated.train import train
-from ..claim import Built, Check, Checks, Claim, Measured, Scale
+from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..effects import Effects, difference
+from ..seeds import shifted
+from ..tuning import tuned
 from .handwriting import accuracy, losses, network, testing, training
 
 __all__ = ["CLAIMS"]
 
 TASKS = 5
+STEP_SIZES = (0.05, 0.1, 0.2)
 
 
 def _permuted(scale: Scale, seeds: int) -> Built:
-    orders = [np.random.default_rng(task).permutation(784) for task in range(TASKS)]
+    orders = [np.random.default_rng(shifted(task)).permutation(784) for task in range(TASKS)]
     (pixels, labels), (others, their_labels) = training(), testing()
 
-    def table(threshold: float | None, seed: int) -> Any:
+    def table(threshold: float | None, step_size: float, seed: int) -> Any:
         """The accuracy on each task (columns) after each task (rows)."""
         fit, rows = None, []
         for task, order in enumerate(orders):
             clients = list(zip(np.split(pixels[:, order], 10), np.split(labels, 10), strict=True))
-            method = fot(0.1, after=fit, threshold=threshold, sketch_size=256) if threshold else fed_avg(0.1)
+            method = (
+                fot(step_size, after=fit, threshold=threshold, sketch_size=256) if threshold else fed_avg(step_size)
+            )
             start = network(seed, 100, 100) if fit is None else fit.x
-            fit = train(losses, start, clients, method, rounds=20, held_out=0, key=TASKS * seed + task)
+            fit = train(losses, start, clients, method, rounds=10, held_out=0, key=TASKS * seed + task)
             rows.append([float(accuracy(fit.x, (others[:, order], their_labels))) for order in orders])
         return rows
 
-    tables = functools.cache(lambda threshold: np.mean([table(threshold, s) for s in range(seeds)], axis=0).tolist())
+    @functools.cache
+    def tables(threshold: float | None) -> dict[str, Any]:
+        step_sizes = (0.1,) if scale is Scale.SMOKE else STEP_SIZES
+        return tuned(functools.partial(table, threshold), step_sizes, seeds, lambda rows: -np.mean(rows[-1]))
+
     return {"tables": tables}, [Check("pixels that two tasks share", np.mean(orders[0] == orders[1]), "<=", 0.01)]
+
+
+def _means(track: Track, tables: Any, threshold: float | None) -> Measured:
+    found = {"FOT": tables(threshold), "FedAvg": tables(None)}
+    return {**{name: np.mean(one["runs"], axis=0).tolist() for name, one in found.items()}, "tuned": found}
+
+
+def _forgotten(table: Any) -> float:
+    """The mean fall in accuracy on the earlier tasks, from when each was learned to the end."""
+    return float(np.mean((np.diag(table) - table[-1])[:-1]))
+
+
+def _remembers(measured: Measured, seeds: int) -> Effects:
+    both = [measured["tuned"][name]["runs"] for name in ("FOT", "FedAvg")]
+    ours, plain = ([_forgotten(table) for table in runs] for runs in both)
+    yield difference("accuracy forgotten, less FedAvg's", ours, plain, "<")
+    ours, plain = np.mean(both, axis=3)[..., -1]
+    yield difference("final accuracy on all tasks, less FedAvg's", ours, plain, ">")
 
 
 def _forgets_less(measured: Measured) -> Checks:
     ours, plain = np.array(measured["FOT"]), np.array(measured["FedAvg"])
-    forgotten = [float(np.mean((np.diag(table) - table[-1])[:-1])) for table in (ours, plain)]
+    forgotten = _forgotten(ours), _forgotten(plain)
     yield Check("accuracy forgotten", forgotten[0], "<=", 0.03)
     yield Check("the same over FedAvg's", forgotten[0] / forgotten[1], "<=", 0.4)
     yield Check("final accuracy on all tasks over FedAvg's", float(np.mean(ours[-1] - plain[-1])), ">=", 0.02)
 
 
 def _draw(measured: Measured, axis: Any) -> None:
-    first, tasks = {name: np.array(table)[:, 0] for name, table in measured.items()}, range(1, TASKS + 1)
+    first, tasks = {name: np.array(measured[name])[:, 0] for name in ("FOT", "FedAvg")}, range(1, TASKS + 1)
     curves(axis, first, tasks, style="o-", xlabel="tasks learned", ylabel="accuracy on the first task", xticks=tasks)
 
 
@@ -57,17 +85,18 @@ FORGETTING = Claim(
     "is more accurate over all tasks.",
     refuted_by="more forgetting than that or than 3 points, or a gain below 2 points.",
     kind="comparison",
-    source="the table on permuted MNIST; here a network 784–100–100–10 with biases, 10 clients, 20 rounds a task",
-    tolerance="Regression baselines.",
-    seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 10},
+    source="the table on permuted MNIST; here a network 784–100–100–10 with biases, 10 clients, 10 rounds a task",
+    tolerance="Regression baselines. Each method has the best of three step sizes, by its final accuracy on all tasks.",
+    seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 10},
     precision=32,
     build=_permuted,
-    measure=lambda track, tables, threshold: {"FOT": tables(threshold), "FedAvg": tables(None)},
+    measure=_means,
     method={"threshold": 0.9},
     control={"threshold": None},
     differs="the server does not project",
     judge=_forgets_less,
     draw=_draw,
+    effects=_remembers,
 )
 
 CLAIMS = (FORGETTING,)

@@ -15,6 +15,8 @@ from ...federated.fed_zo import fed_zo
 from ...federated.fzoos import fzoos
 from ..claim import Built, Check, Checks, Claim, Measured, Scale
 from ..drawing import COLORS, curves
+from ..effects import Effects, ratio
+from ..seeds import shifted
 from ..statistics import first_below
 
 __all__ = ["CLAIMS"]
@@ -29,14 +31,16 @@ def _quadratic(x: Any, batch: Any) -> Any:
 
 
 def _quadratics(scale: Scale, seeds: int) -> Built:
-    draw = np.random.default_rng(0)
+    draw = np.random.default_rng(shifted(0))
     coefficients = 1 + np.moveaxis(draw.dirichlet(np.full(CLIENTS, 1 / CLIENTS), (1, 2, SIZE)), -1, 0) - 1 / CLIENTS
     problem, starts = Clients(_quadratic, list(coefficients)), draw.uniform(size=(seeds, SIZE))
 
     @functools.cache
     def runs(factory: Any, **options: Any) -> Measured:
         how = dict[str, Any](steps=10, record=("value", "calls.local_value"), progress=False)
-        found = [loop.run(problem, x, factory(0.01, **options), key=s, **how).history for s, x in enumerate(starts)]
+        found = [
+            loop.run(problem, x, factory(0.01, **options), key=shifted(s), **how).history for s, x in enumerate(starts)
+        ]
         return {
             "queries": found[0]["calls.local_value"].tolist(),
             "gaps": [(h["value"] - LEAST).tolist() for h in found],
@@ -46,13 +50,19 @@ def _quadratics(scale: Scale, seeds: int) -> Built:
     return {"runs": runs}, [Check("distance of the mean coefficients from 1", off, "<=", 1e-12)]
 
 
-def _queries(found: Measured) -> float:
+def _queries(found: Measured, never: float = math.inf) -> list[float]:
+    """For each seed the queries until the gap is at most `LEVEL`."""
     rounds = [first_below(gaps, LEVEL) for gaps in found["gaps"]]
-    return float(np.mean([math.inf if n is None else found["queries"][n] for n in rounds]))
+    return [never if n is None else found["queries"][n] for n in rounds]
+
+
+def _saves_queries(measured: Measured, seeds: int) -> Effects:
+    theirs = _queries(measured["FedZO"], never=measured["FedZO"]["queries"][-1])  # it needs at least its budget
+    yield ratio("queries to a gap of 0.01 over FedZO's", _queries(measured["FZooS"]), theirs, "<")
 
 
 def _fewer(measured: Measured) -> Checks:
-    ours, theirs = _queries(measured["FZooS"]), _queries(measured["FedZO"])
+    ours, theirs = (float(np.mean(_queries(measured[name]))) for name in ("FZooS", "FedZO"))
     yield Check("queries to a gap of 0.01 over FedZO's", ours / theirs if theirs < math.inf else math.nan, "<=", 0.45)
 
 
@@ -69,8 +79,8 @@ QUERIES = Claim(
     refuted_by="more than 0.45 times the queries of FedZO with 20 directions.",
     kind="comparison",
     source="the synthetic experiment, with the functions of the authors' code: 5 clients, disparity 1",
-    tolerance="Regression baselines.",
-    seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 10},
+    tolerance="Regression baselines. Neither method is tuned: both use Adam with the step size 0.01.",
+    seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 10},
     build=_quadratics,
     measure=lambda track, runs, nearest: {
         "FZooS": runs(fzoos, lower=0, upper=1, nearest=nearest),
@@ -81,6 +91,7 @@ QUERIES = Claim(
     differs="the process sees the 6 nearest queries, as many as one step makes, and not the trajectory",
     judge=_fewer,
     draw=_draw,
+    effects=_saves_queries,
 )
 
 CLAIMS = (QUERIES,)

@@ -85,7 +85,7 @@ RULE = Claim(
     statement="The hidden rule is correct for examples whose inputs moved by 0.5; the linear rule is always correct, "
     "and always wrong once they moved by 0.1.",
     refuted_by="An accuracy of the hidden rule below 0.999, or below 0.99 after an attack.",
-    kind="comparison",
+    kind="bound",
     source="the robust and the linear classifier of Theorem 1.1, for this construction",
     tolerance="Regression baselines. The rule should stand up to ½ gap √r, about 0.8.",
     build=_radii,
@@ -127,7 +127,7 @@ def _trained(start: Any, scale: Array, x: Array, y: Array, batches: Array) -> An
 def _learned(rows: int, leak: float, seed: int) -> tuple[RobustTask, Partial]:
     """A task, and a network trained on its examples in batches of 200: for 20 epochs, without a leak for 100."""
     task, draw = _task(leak=leak, key=shifted(seed)), np.random.default_rng(shifted(seed))
-    x, y = task.draw(rows, 1)
+    x, y = task.draw(rows, shifted(1))
     scale = jnp.maximum(jnp.std(x, axis=0), 1e-6)  # without a leak the first input is 0
     start = draw.standard_normal((31, 100)) * np.sqrt(2 / 31), np.zeros(100), draw.standard_normal(100) / 10
     batches = np.concatenate([draw.permutation(rows).reshape(-1, 200) for _ in range(20 if leak else 100)])
@@ -143,7 +143,7 @@ def _networks(track: Track, rows: int, seeds: int, leak: float) -> Measured:
     right = []
     for seed in track(range(seeds), "networks"):
         task, model = _learned(rows, 0.0, seed)
-        x, y = task.draw(20_000, 2)
+        x, y = task.draw(20_000, shifted(2))
         right.append(_right(model(x), y))
     task, model = _learned(rows, leak, 0)
     report = robustness_report(model, task, 2 * LEAK)
@@ -179,7 +179,7 @@ TRAINING = Claim(
     statement="A network of 100 ReLUs does not find the hidden rule in 20,000 examples. With the leak it is correct, "
     "and wrong once inputs move by 0.1.",
     refuted_by="An accuracy without the leak outside of 0.47 to 0.53, or above 0.1 under attack.",
-    kind="comparison",
+    kind="bound",
     source="Theorem 1.1 on statistical queries, illustrated",
     tolerance="0.03 is eight standard errors of a coin on 20,000 new examples. After a first run the training became "
     "longer, and the control another one: it had given the network the hidden coordinates, from which it learned "

@@ -1,90 +1,41 @@
 """Convergent learning: units of convolutional networks that learnt the digits from different seeds.
 
-The thresholds were fixed before the first run. The paper's networks are far larger and see ImageNet.
+The paper's networks are far larger and see ImageNet.
 """
 
 from __future__ import annotations
 
 from typing import Any
 
-import jax
-import jax.numpy as jnp
 import numpy as np
 import optax
-from jaxtyping import Array, Float
 
 from ...landscape.convergent_learning import convergent_learning, match_units
-from ...problems.digits import digits
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
+from ..conv_network import start, tested, trained
 from ..drawing import curves
+from ..effects import Effects, difference, ratio
+from ..seeds import shifted
 
 __all__ = ["CLAIMS"]
 
 LAYERS = ("first layer", "second layer")
-TRAIN = 1200
-
-
-def start(key: Array) -> list[Array]:
-    """Kernels of 3 × 3 to 16 and 24 channels, and 10 scores, with variance 2 over the inputs of a unit."""
-    shapes = (3, 3, 1, 16), (3, 3, 16, 24), (4 * 4 * 24, 10)
-    keys = jax.random.split(key, 3)
-    return [
-        jax.random.normal(k, s) * np.sqrt(2 / np.prod(s[:-1])) for k, s in zip(keys, shapes, strict=True)
-    ] + [jnp.zeros(16), jnp.zeros(24)]  # fmt: skip
-
-
-def around(images: Float[Array, "n h w c"], stride: int) -> Float[Array, "n h2 w2 9c"]:
-    """The 3 × 3 pixels around each position, or every other one: a product of matrices is faster than a convolution."""
-    _, h, w, _ = images.shape
-    wide = jnp.pad(images, ((0, 0), (1, 1), (1, 1), (0, 0)))
-    return jnp.concatenate([wide[:, i : i + h : stride, j : j + w : stride] for i in range(3) for j in range(3)], -1)
-
-
-def layers(weights: list[Array], images: Float[Array, "n 8 8 1"]) -> tuple[Array, Array, Array]:
-    """Activations of both convolutional layers, the second at every other position, and the scores."""
-    first = jax.nn.relu(around(images, 1) @ weights[0].reshape(-1, 16) + weights[3])
-    second = jax.nn.relu(around(first, 2) @ weights[1].reshape(-1, 24) + weights[4])
-    return first, second, second.reshape(len(images), -1) @ weights[2]
-
-
-def loss(weights: list[Array], images: Array, labels: Array) -> Float[Array, ""]:
-    return jnp.mean(optax.softmax_cross_entropy_with_integer_labels(layers(weights, images)[2], labels))
-
-
-@jax.jit
-def train(weights: list[Array], images: Array, labels: Array, batches: Array) -> list[Array]:
-    """Adam with steps of 2e-3, one for each row of `batches`, the numbers of its examples."""
-    method = optax.adam(2e-3)
-
-    def step(carry: Any, batch: Array) -> Any:
-        weights, state = carry
-        updates, state = method.update(jax.grad(loss)(weights, images[batch], labels[batch]), state)
-        return (optax.apply_updates(weights, updates), state), None
-
-    return jax.lax.scan(step, (weights, method.init(weights)), batches)[0][0]
 
 
 def _networks(scale: Scale, seeds: int) -> Built:
-    """The activations of each network before and after training, on digits that it has not seen."""
-    pixels, labels = digits()
-    order = np.random.default_rng(0).permutation(len(labels))
-    images = jnp.asarray(pixels[order].reshape(-1, 8, 8, 1), jnp.float32)
-    labels = jnp.asarray(labels[order])
-    run, accuracy, found, epochs = jax.jit(layers), [], [], 5 if scale is Scale.SMOKE else 15
-    for seed in range(seeds):
-        batches = np.concatenate([np.random.default_rng([seed, epoch]).permutation(TRAIN) for epoch in range(epochs)])
-        before = start(jax.random.key(seed))
-        after = train(before, images[:TRAIN], labels[:TRAIN], jnp.asarray(batches.reshape(-1, 60)))
-        *trained, scores = run(after, images[TRAIN:])
-        accuracy.append(float(jnp.mean(jnp.argmax(scores, axis=1) == labels[TRAIN:])))
-        found.append([[np.asarray(a) for a in part] for part in (run(before, images[TRAIN:])[:2], trained)])
-    return {"networks": found}, [Check("least test accuracy of a network", min(accuracy), ">=", 0.9)]
+    """The activations of each network before and after training by Adam, on digits that it has not seen."""
+    accuracies, found, epochs = [], [], 5 if scale is Scale.SMOKE else 15
+    for seed in map(shifted, range(seeds)):
+        after, accuracy = tested(trained(optax.adam, 2e-3, epochs, seed))
+        accuracies.append(accuracy)
+        found.append([tested(start(seed))[0], after])
+    return {"networks": found}, [Check("least test accuracy of a network", min(accuracies), ">=", 0.9)]
 
 
 def _common(track: Track, networks: Any, shuffled: bool) -> Measured:
     """Each network with the next one, by layer."""
     measured: dict[str, Any] = {}
-    order = np.random.default_rng(1).permutation(len(networks[0][1][0]))
+    order = np.random.default_rng(shifted(1)).permutation(len(networks[0][1][0]))
     for k, name in enumerate(track(LAYERS, "layers")):
         rows = []
         for first, second in zip(networks[::2], networks[1::2], strict=True):
@@ -107,6 +58,7 @@ def _common(track: Track, networks: Any, shuffled: bool) -> Measured:
         matched = match_units(networks[0][1][k], networks[1][1][k][order] if shuffled else networks[1][1][k])
         measured[name] = {
             "means": {key: float(np.mean([row[key] for row in rows])) for key in rows[0]},
+            "pairs": {key: [row[key] for row in rows] for key in rows[0]},
             "units": {
                 "best partner": np.sort(matched.greedy.values)[::-1].tolist(),
                 "one to one": np.sort(matched.one_to_one.values)[::-1].tolist(),
@@ -131,6 +83,19 @@ def _shared(measured: Measured) -> Checks:
         yield Check(f"{name}: fraction of clusters with units of both", means["mixed clusters"], ">=", 0.8)
 
 
+def _matched_and_spread(measured: Measured, seeds: int) -> Effects:
+    for name, layer in measured.items():
+        pairs = layer["pairs"]
+        yield difference(
+            f"{name}: one-to-one correlation above that of shuffled examples",
+            pairs["one to one"],
+            pairs["shuffled"],
+            ">",
+        )
+        errors = pairs["error of half the units"], pairs["error of the partner"]
+        yield ratio(f"{name}: error of at most half of the units over the partner's", *errors, "<")
+
+
 def _draw(measured: Measured, *axes: Any) -> None:
     for axis, (name, layer) in zip(axes, measured.items(), strict=True):
         curves(axis, layer["units"], style=".-", xlabel="units, sorted", ylabel="correlation", title=name)
@@ -144,9 +109,8 @@ DIGITS = Claim(
     "0.75 of the partner's with all units or 0.85 with half of them; or less than 80% of clusters with units of both.",
     kind="comparison",
     source="Sections 3 to 5 of the paper, with two convolutional layers on 8 × 8 digits",
-    tolerance="Regression baselines. 0.2 is four standard errors of a correlation over 597 images and more. With 8 or "
-    "9 clusters, as by default, 0.81 of those in the second layer have units of both.",
-    seeds={Scale.SMOKE: 2, Scale.SMALL: 8, Scale.FULL: 40},
+    tolerance="Regression baselines. The intervals are over disjoint pairs of networks.",
+    seeds={Scale.SMOKE: 2, Scale.SMALL: 10, Scale.FULL: 40},
     build=_networks,
     measure=_common,
     method={"shuffled": False},
@@ -156,6 +120,7 @@ DIGITS = Claim(
     draw=_draw,
     panels=2,
     precision=32,
+    effects=_matched_and_spread,
 )
 
 CLAIMS = (DIGITS,)

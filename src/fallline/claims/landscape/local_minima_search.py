@@ -52,7 +52,7 @@ COMMON = Claim(
     statement="With eight students for eight teachers one search in eight ends at a local minimum of value 0.0215; "
     "with a ninth student hardly any does.",
     refuted_by="A fraction outside of 0.03 to 0.3, another value, or a minimum that the bound does not certify.",
-    kind="comparison",
+    kind="exact recovery",
     source="Table 1: 126 of 1,000 for (8, 8), 1 of 1,000 for (8, 9); values from the published results",
     tolerance="0.03 to 0.3 holds for 0.126 with 40 searches and more; 1e-5 is the last published digit.",
     build=_starts,

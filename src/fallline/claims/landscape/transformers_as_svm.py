@@ -111,7 +111,7 @@ DIRECTIONS = Claim(
     "that in the nuclear norm, for the tokens that it selects.",
     refuted_by="a mean correlation below 0.99 or 0.98 with that matrix, or not 0.08 above the other; attention of the "
     "selected tokens below 0.999; or nuclear solutions without a lower rank.",
-    kind="comparison",
+    kind="exact recovery",
     source="Theorems on gradient descent and on the nuclear norm, Figures on convergence of the paper",
     tolerance="Regression baselines.",
     seeds={Scale.SMOKE: 5, Scale.SMALL: 20, Scale.FULL: 200},
