@@ -6,7 +6,7 @@ import pytest
 from fallline import InputError
 from fallline.policy import Environment, TeamPolicy, TeamProblem, aloha, point_mass, team_ppo
 from fallline.policy import bayesian_network_actor_critic as train
-from fallline.policy.bayesian_network_actor_critic import advantages
+from fallline.policy.baseline import advantages
 
 
 def deal(key):

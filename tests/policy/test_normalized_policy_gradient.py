@@ -10,7 +10,8 @@ import pytest
 from fallline import Ending, InputError
 from fallline.policy import Environment, Episodes, Policy, PolicyProblem, policy_gradient, tracked_gradient
 from fallline.policy import normalized_policy_gradient as train
-from fallline.policy.normalized_policy_gradient import gradient_estimate, normal_equations
+from fallline.policy.baseline import normal_equations
+from fallline.policy.normalized_policy_gradient import gradient_estimate
 
 
 class Logistic(eqx.Module):

@@ -51,6 +51,7 @@ from ..core import trees
 from ..core.errors import InputError, check_count, check_nonnegative, check_positive
 from ..core.options import StopOptions
 from ..core.solver import Solver, State
+from .baseline import advantages
 from .learnt_graph import LearntGraph
 from .networks import Network, network
 from .rollout import Episodes, EpisodeSolver
@@ -145,18 +146,6 @@ class TeamPPO(EpisodeSolver):
         return loss + self.sparsity * jnp.mean(jax.nn.softplus(jnp.where(is_too_sparse, -edges, edges)))
 
 
-def advantages(rewards: Array, values: Array, discount: Any, decay: float) -> Float[Array, "horizon episodes"]:
-    """A_h = Σ_k (γλ)ᵏ (r + γ V(next) − V)_{h+k}, for rewards and values that are 0 after an episode's end."""
-    discount = jnp.asarray(discount, rewards.dtype)
-    errors = (rewards - values).at[:-1].add(discount * values[1:])
-
-    def back(later: Array, error: Array) -> tuple[Array, Array]:
-        now = error + discount * decay * later
-        return now, now
-
-    return jax.lax.scan(back, jnp.zeros_like(errors[0]), errors, reverse=True)[1]
-
-
 def _seen_by_critic(played: Episodes) -> Float[Array, "horizon episodes inputs"]:
     shape = played.alive.shape
     time = jnp.broadcast_to(jnp.linspace(-1, 1, shape[0], dtype=played.rewards.dtype)[:, None], shape)
@@ -249,8 +238,8 @@ def bayesian_network_actor_critic(
     """
     problem = TeamProblem(environment, discount)
 
-    def policy(standardize: bool) -> TeamPolicy:
-        return TeamPolicy(problem.environment, graph, key=key, standardize=standardize)
+    def setup(is_current: bool) -> tuple[TeamPolicy, Solver]:
+        first = TeamPolicy(problem.environment, graph, key=key, standardize=is_current)
+        return first, team_ppo() if solver is None else solver
 
-    solver = team_ppo() if solver is None else solver
-    return train(problem, policy, solver, steps=steps, every=every, key=key, **options)
+    return train(problem, setup, steps=steps, every=every, key=key, **options)

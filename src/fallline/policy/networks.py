@@ -13,7 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float
 
-from ..core.errors import InputError, check_count, check_flag
+from ..core.errors import InputError, check_count, check_flag, check_positive
 from ..core.setup import check_key
 from ..parts.nets import mlp
 from .environment import as_environment
@@ -49,7 +49,8 @@ class Policy(eqx.Module):
 
     **Arguments:** `environment`, as for `as_environment`; `hidden`, the widths of the hidden layers (without any the
     policy is linear); `key`, a key or a seed; `standardize`: whether observations that are not of a size near 1 in some
-    episodes with random actions are centered and scaled inside the policy, by its `observation_units`.
+    episodes with random actions are centered and scaled inside the policy, by its `observation_units`;
+    `deviation`: the initial standard deviation of continuous actions.
 
     **Raises:** `InputError` for widths that are not a tuple of positive integers.
     """
@@ -59,17 +60,26 @@ class Policy(eqx.Module):
     observation_units: Units | None = eqx.field(static=True)
 
     def __init__(
-        self, environment: Any, hidden: tuple[int, ...] = (), *, key: Array | int = 0, standardize: bool = True
+        self,
+        environment: Any,
+        hidden: tuple[int, ...] = (),
+        *,
+        key: Array | int = 0,
+        standardize: bool = True,
+        deviation: float = 0.5,
     ):
         environment = as_environment(environment)
         check_flag("standardize", standardize)
+        check_positive("deviation", deviation)
         if not isinstance(hidden, tuple):
             raise InputError("hidden", repr(hidden), "a tuple of widths, such as (32, 32)")
         for width in hidden:
             check_count("hidden", width, 1)
         sizes = (math.prod(environment.observation_shape), *map(int, hidden), int(np.prod(environment.actions)))
         self.body = network(check_key(key, "a new policy"), sizes)
-        self.log_deviation = None if environment.is_discrete else jnp.full(environment.actions, math.log(0.5), float)
+        self.log_deviation = (
+            None if environment.is_discrete else jnp.full(environment.actions, math.log(deviation), float)
+        )
         self.observation_units = observation_units(environment) if standardize else None
 
     def __call__(self, observation: Array) -> Any:

@@ -32,7 +32,8 @@ normalized momentum takes Õ(ε^−3). Gaussian policies can meet these assumpti
 Departures: the default `schedule="slow"` has p = 1/4 and keeps η_t at 0.1 or above, because the paper's steps add up to
 little within some thousand episodes. It has no guarantee; `"paper"` is the table's. The baseline b, on by default, is
 not in the paper: a regression of Ψ on observation and time, fitted to earlier episodes only, so that g and B stay
-unbiased. For observations of more than 64 numbers it uses the time alone.
+unbiased. For observations of more than 64 numbers it uses the time alone. `gae_lambda`, which the driver uses for
+continuous actions, replaces Ψ − b by generalized advantage estimates; they are biased, and the guarantee is lost.
 
 Use it where the simulator is written in JAX and cheap: the length of a step does not depend on the units of the reward.
 It learns from each episode only once, which wastes a slow simulator. Prefer N-PG-IGT: the Hessian term is noisy.
@@ -48,15 +49,16 @@ import equinox as eqx
 import jax
 import jax.numpy as jnp
 import optax
-from jaxtyping import Array, Float, PyTree
+from jaxtyping import Array, PyTree
 
 from ..core import trees
 from ..core.calls import Calls
-from ..core.errors import InputError, check_choice, check_count, check_flag, check_positive
+from ..core.errors import InputError, check_choice, check_count, check_flag, check_fraction, check_positive
 from ..core.options import StopOptions
 from ..core.setup import check_key
 from ..core.solver import Solver, State
 from ..parts.surrogates import score_surrogate
+from .baseline import feature_count, frame_of, normal_equations, weights_of
 from .networks import Policy
 from .rollout import Episodes, EpisodeSolver, PolicyProblem
 from .training import Training, train
@@ -81,8 +83,8 @@ METHODS = {
 }
 _STEP, _TRIAL_EPISODES = 0.05, 16  # the default length of the first step, and the episodes that measure a gradient
 _SCHEDULES = ("slow", "paper")
-_MOST_OBSERVED = 64  # the baseline's regression costs the cube of this in each step
-_MEMORY, _RIDGE = 0.95, 1e-4  # of that regression: the weight left to the past in each step, and the relative ridge
+_MEMORY = 0.95  # the weight that the baseline's regression leaves to the past in each step
+_HIDDEN, _DEVIATION, _EPISODES, _GAE_LAMBDA = (32,), 1.0, 8, 0.9  # the driver's defaults for continuous actions
 
 
 class TrackedState(NamedTuple):
@@ -167,12 +169,14 @@ def tracked_gradient(learning_rate: float, method: str = "n-pg-igt", schedule: s
 class PolicyGradientState(State):
     """A `State` with the `tracked` direction and the baseline's normal equations `(features, features + 1)`.
 
-    `rate` is the step size where it was measured at the start; else None.
+    `rate` is the step size where it was measured at the start; else None. `frame` is that of `frame_of`, with
+    `gae_lambda`.
     """
 
     tracked: TrackedState
     moments: Array | None
     rate: Array | None = None
+    frame: Array | None = None
 
 
 class PolicyGradient(EpisodeSolver):
@@ -184,79 +188,56 @@ class PolicyGradient(EpisodeSolver):
     method: str = eqx.field(static=True)
     schedule: str = eqx.field(static=True)
     baseline: bool = eqx.field(static=True)
+    gae_lambda: Any = None
 
     def init(self, problem: Any, x: PyTree, *, key: Array | None) -> PolicyGradientState:
-        size = 4 + 2 * _observed(problem)
+        size = feature_count(problem, is_rich=self.gae_lambda is not None)
         moments = jnp.zeros((size, size + 1), trees.real_dtype(x)) if self.baseline else None
         tracked: Any = tracked_gradient(_STEP).init(x)
-        fields, rate = self.begun(x), None
-        if self.step_size is None:
+        fields, rate, frame = self.begun(x), None, None
+        if self.step_size is None or self.gae_lambda is not None:
             played = problem.episodes(x, key, _TRIAL_EPISODES)
-            fitted = None if moments is None else normal_equations(problem, played)
-            # The root mean square of single gradients, whose noise sets the length of a step.
-            each = jax.tree.map(lambda a: jnp.moveaxis(a[:, :, None], 1, 0), played)
-            norms = jax.vmap(lambda one: trees.norm(gradient_estimate(problem, one, fitted)(x)))(each)
-            size = trees.norm(norms) / math.sqrt(_TRIAL_EPISODES)
-            moments, rate = fitted, _STEP / jnp.where(size > 0, size, 1)
+            frame = None if self.gae_lambda is None else frame_of(problem, played)
+            moments = None if moments is None else normal_equations(problem, played, frame)
             fields["calls"] += Calls(environment_step=jnp.sum(played.alive, dtype=jnp.int32))
-        return PolicyGradientState(**fields, tracked=tracked, moments=moments, rate=rate)
+            if self.step_size is None:
+                # The root mean square of single gradients, whose noise sets the length of a step.
+                each = jax.tree.map(lambda a: jnp.moveaxis(a[:, :, None], 1, 0), played)
+                fit = moments, frame, self.gae_lambda
+                norms = jax.vmap(lambda one: trees.norm(gradient_estimate(problem, one, *fit)(x)))(each)
+                size = trees.norm(norms) / math.sqrt(_TRIAL_EPISODES)
+                rate = _STEP / jnp.where(size > 0, size, 1)
+        return PolicyGradientState(**fields, tracked=tracked, moments=moments, rate=rate, frame=frame)
 
     def step(self, problem: Any, state: PolicyGradientState, *, key: Any) -> PolicyGradientState:
         rate: Any = self.step_size if state.rate is None else state.rate
         update: Any = tracked_gradient(rate, self.method, self.schedule)
         where, first, second = jax.random.split(key, 3)
         query, moments = update.query(state.tracked, state.x, where), state.moments
+        fit = moments, state.frame, self.gae_lambda
         played = [problem.episodes(query.point, first, self.episodes)]
-        gradient, product = gradient_estimate(problem, played[0], moments)(query.point), None
+        gradient, product = gradient_estimate(problem, played[0], *fit)(query.point), None
         if query.between is not None:
             played.append(problem.episodes(query.between, second, self.episodes))
-            product = jax.jvp(gradient_estimate(problem, played[1], moments), (query.between,), (query.vector,))[1]
+            product = jax.jvp(gradient_estimate(problem, played[1], *fit), (query.between,), (query.vector,))[1]
         move, tracked = update.update(gradient, state.tracked, query=query, product=product)
         if moments is not None:
-            moments = _MEMORY * moments + normal_equations(problem, played[0])
+            moments = _MEMORY * moments + normal_equations(problem, played[0], state.frame)
         moved = self.moved(problem, state, optax.apply_updates(state.x, move), *played)
-        return PolicyGradientState(**moved, tracked=tracked, moments=moments, rate=state.rate)
+        return PolicyGradientState(**moved, tracked=tracked, moments=moments, rate=state.rate, frame=state.frame)
 
 
-def gradient_estimate(problem: PolicyProblem, episodes: Episodes, moments: Array | None) -> Callable[[PyTree], PyTree]:
+def gradient_estimate(
+    problem: PolicyProblem, episodes: Episodes, moments: Array | None, frame: Any = None, gae_lambda: Any = None
+) -> Callable[[PyTree], PyTree]:
     """θ ↦ −g(τ, θ), the mean over the episodes, to be taken at the θ that played them. Its derivative is −B."""
-    weights = _rewards_to_go(problem, episodes)
-    if moments is not None:
-        ridge = _RIDGE * jnp.maximum(moments[0, 0], 1) * jnp.eye(len(moments), dtype=moments.dtype)
-        weights -= _features(problem, episodes) @ jnp.linalg.solve(moments[:, :-1] + ridge, moments[:, -1])
+    weights = weights_of(problem, episodes, moments, frame, gae_lambda)
 
     def loss(x: PyTree, player: PyTree) -> Array:
         phi = jnp.sum(weights * problem.log_probabilities(x, episodes), axis=0)
         return -jnp.mean(score_surrogate(phi, jnp.sum(problem.log_probabilities(player, episodes), axis=0)))
 
     return lambda x: jax.grad(loss)(x, x)
-
-
-def normal_equations(problem: PolicyProblem, episodes: Episodes) -> Array:
-    """The matrix of the baseline's regression on these episodes, with the right-hand side as its last column."""
-    features = _features(problem, episodes)
-    return jnp.einsum("hei,hej->ij", features, jnp.dstack([features, _rewards_to_go(problem, episodes)]))
-
-
-def _rewards_to_go(problem: PolicyProblem, episodes: Episodes) -> Float[Array, "horizon episodes"]:
-    """Ψ, in which rewards are discounted from the episode's start, less the problem's own baseline."""
-    discounts = problem.discounts(episodes.rewards.dtype)
-    return jax.lax.cumsum(discounts * episodes.rewards, reverse=True) - discounts * problem.baseline(episodes)
-
-
-def _observed(problem: PolicyProblem) -> int:
-    size = math.prod(problem.environment.observation_shape)
-    return size if size <= _MOST_OBSERVED else 0
-
-
-def _features(problem: PolicyProblem, episodes: Episodes) -> Float[Array, "horizon episodes features"]:
-    """γʰ times powers of the time and of the observation, which is squashed so that the baseline is bounded."""
-    shape, dtype = episodes.rewards.shape, episodes.rewards.dtype
-    observations = episodes.observations if episodes.notes is None else episodes.notes
-    seen = jnp.tanh(observations.reshape(*shape, -1)[..., : _observed(problem)])
-    time = jnp.broadcast_to(jnp.linspace(0, 1, shape[0], dtype=dtype)[:, None], shape)
-    features = jnp.dstack([*(time**k for k in range(4)), seen, seen**2])
-    return (problem.discounts(dtype) * episodes.alive)[..., None] * features
 
 
 def policy_gradient(
@@ -266,6 +247,7 @@ def policy_gradient(
     *,
     episodes: int = 1,
     baseline: bool = True,
+    gae_lambda: float | None = None,
 ) -> PolicyGradient:
     """A policy gradient method as a solver of a `PolicyProblem`, for `minimize` and `sweep`.
 
@@ -277,6 +259,10 @@ def policy_gradient(
     - `schedule`: steps that shrink like t^(−1/4) (`"slow"`), or as the guarantee requires (`"paper"`).
     - `episodes`: how many are averaged in a gradient. (N)-HARPG plays as many again for its Hessian–vector product.
     - `baseline`: whether an estimate of each state's value is subtracted, which reduces the variance.
+    - `gae_lambda`: λ in [0, 1) for generalized advantage estimation, which trades a bias for much less variance. By
+      default the gradient is unbiased.
+
+    **Returns:** a solver.
 
     **Raises:** `InputError` for an unknown name or a number out of range.
 
@@ -291,7 +277,12 @@ def policy_gradient(
     check_choice("schedule", schedule, _SCHEDULES)
     check_count("episodes", episodes, 1)
     check_flag("baseline", baseline)
-    return PolicyGradient(int(episodes), step_size, method, schedule, baseline)
+    if gae_lambda is not None:
+        check_fraction("gae_lambda", gae_lambda)
+        if not baseline:
+            raise InputError("gae_lambda", gae_lambda, "None without a baseline, whose values it needs")
+        gae_lambda = 1.0 * gae_lambda
+    return PolicyGradient(int(episodes), step_size, method, schedule, baseline, gae_lambda)
 
 
 def normalized_policy_gradient(
@@ -310,8 +301,10 @@ def normalized_policy_gradient(
     **Arguments:**
     - `environment`: an `Environment`, one of Gymnasium or gymnax, or a name of gymnax; see `as_environment`.
     - `policy`: the initial policy, a model from an observation to logits or to a Gaussian's
-      `(mean, standard deviation)`. The default is a linear `Policy`.
-    - `solver`: a `policy_gradient(...)`; by default N-PG-IGT with a baseline.
+      `(mean, standard deviation)`. The default is a `Policy`: linear for discrete actions, and with
+      `hidden=(32,)` and `deviation=1` for continuous ones.
+    - `solver`: a `policy_gradient(...)`; by default N-PG-IGT with a baseline, and for continuous actions with
+      `episodes=8` and `gae_lambda=0.9`.
     - `discount`: the discount factor per step, in [0, 1).
     - `steps`, `every`, `key`, and `options` such as `checkpoint`: as for `minimize`.
 
@@ -336,8 +329,11 @@ def normalized_policy_gradient(
     """
     problem = PolicyProblem(environment, discount)
 
-    def first(standardize: bool) -> Any:
-        return Policy(problem.environment, key=key, standardize=standardize) if policy is None else policy
+    def setup(is_current: bool) -> tuple[Any, Solver]:
+        is_rich = is_current and not problem.environment.is_discrete
+        sizes: dict[str, Any] = {"hidden": _HIDDEN, "deviation": _DEVIATION} if is_rich else {}
+        first = Policy(problem.environment, key=key, standardize=is_current, **sizes) if policy is None else policy
+        default = policy_gradient(episodes=_EPISODES, gae_lambda=_GAE_LAMBDA) if is_rich else policy_gradient()
+        return first, default if solver is None else solver
 
-    solver = policy_gradient() if solver is None else solver
-    return train(problem, first, solver, steps=steps, every=every, key=key, **options)
+    return train(problem, setup, steps=steps, every=every, key=key, **options)

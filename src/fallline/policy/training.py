@@ -62,19 +62,24 @@ class Training(Solution, Result):
         return details if self._is_traced or "success: " in details else self.summary(details)
 
 
-def train(problem: EpisodeProblem, policy: Callable[[bool], Any], solver: Solver, **options: Any) -> Training:
-    """`minimize` from `policy(standardize)`. A first policy without a return is an `InputError`.
+def train(problem: EpisodeProblem, setup: Callable[[bool], tuple[Any, Solver]], **options: Any) -> Training:
+    """`minimize` with the policy and the solver of `setup(True)`. A first policy without a return is an `InputError`.
 
-    A checkpoint whose policy takes its observations as they are is continued that way.
+    `setup(False)` has the defaults of version 0.2, with which its checkpoints are resumed.
     """
-    first, level = policy(True), reward_level(problem.environment)
     try:
-        solution = loop.run(problem.with_level(level), first, solver, **options)
+        solution = loop.run(problem.with_level(reward_level(problem.environment)), *setup(True), **options)
     except InputError as error:
-        if error.argument != "checkpoint" or (level is None and getattr(first, "observation_units", None) is None):
+        if error.argument != "checkpoint":
             raise
-        solution = loop.run(problem, policy(False), solver, **options)
-        warn("checkpoint: its policy does not standardize its observations; a new run would, and may learn faster")
+        try:
+            solution = loop.run(problem, *setup(False), **options)
+        except InputError:
+            raise error from None
+        warn(
+            "checkpoint: it has earlier defaults, such as a policy that does not standardize its observations; "
+            "a new run may learn faster"
+        )
     found = Training(**{field.name: getattr(solution, field.name) for field in dataclasses.fields(solution)})
     if is_traced(found.value):
         return found
