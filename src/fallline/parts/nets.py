@@ -12,18 +12,18 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float
 
-__all__ = ["Perceptron", "UNet", "convolve", "halved", "mlp"]
+__all__ = ["ConvNet", "Perceptron", "UNet", "convolve", "halved", "mlp"]
 
 _RESIDUAL = 0.3  # the share of each block's output at the start
 
 
-def convolve(x: Float[Array, "... a"], weights: Float[Array, "... a b"]) -> Float[Array, "... b"]:
+def convolve(x: Float[Array, "... a"], weights: Float[Array, "... a b"], mode: str = "constant") -> Float[Array, "... b"]:
     """A convolution with an odd kernel and zeros around the grid, channels last, as one product of matrices.
 
-    XLA's own convolution is five times slower inside compiled loops on a CPU.
+    `mode` is that of `jnp.pad`. XLA's own convolution is five times slower inside compiled loops on a CPU.
     """
     *kernel, a, b = weights.shape
-    padded = jnp.pad(x, [*((k // 2, k // 2) for k in kernel), (0, 0)])
+    padded = jnp.pad(x, [*((k // 2, k // 2) for k in kernel), (0, 0)], mode)
     corners = itertools.product(*map(range, kernel))
     pieces = [padded[tuple(slice(i, i + n) for i, n in zip(at, x.shape[:-1], strict=True))] for at in corners]
     return jnp.concatenate(pieces, -1) @ weights.reshape(math.prod(kernel) * a, b)
@@ -54,6 +54,27 @@ class Perceptron(eqx.Module):
 
     def __call__(self, x: Float[Array, ...]) -> Float[Array, ...]:
         return mlp(self.layers, x.ravel()).reshape(x.shape)
+
+
+class ConvNet(eqx.Module):
+    """Convolutions of width 3 with ReLUs, from a grid of any size to one of the same; it is 0 at first.
+
+    Without biases f(c r) = c f(r) for c > 0. **Arguments:** `key`; `dimensions` of the grid; `channels`; `hidden` layers.
+    """
+
+    kernels: list[Array]
+
+    def __init__(self, key: Array, dimensions: int = 2, channels: int = 16, hidden: int = 2):
+        window = (3,) * dimensions
+        drawn = zip(jax.random.split(key, hidden), [1, *[channels] * (hidden - 1)], strict=True)
+        inner = [jax.random.normal(k, (*window, a, channels)) * math.sqrt(2 / a / 3**dimensions) for k, a in drawn]
+        self.kernels = [*inner, jnp.zeros((*window, channels, 1))]
+
+    def __call__(self, grid: Float[Array, ...]) -> Float[Array, ...]:
+        x = grid[..., None]
+        for i, kernel in enumerate(self.kernels):
+            x = convolve(jax.nn.relu(x) if i else x, kernel)
+        return x[..., 0]
 
 
 class UNet(eqx.Module):

@@ -6,20 +6,29 @@ with the softplus s(t) = log(1 + e^{βt})/β, which is convex and rising. If all
 convex, whatever H_k and b_k are. In the convolutional form the products are convolutions, every second layer halves the
 resolution, and ⟨w, ·⟩ sums over the grid, so that one network serves grids of any size.
 
+The gradient of a softplus network is bounded, so that it comes close to the identity only with many units. For
+photographs there is one convolutional layer of squared ReLUs, whose gradient is soft thresholding of filter responses:
+
+    ψ(u) = ½ ‖max(|W u| − b, 0)‖² + α‖u‖²,      ‖W‖² = 1 − 2α
+
+With this norm ∇ψ is nonexpansive: its prior is convex, and ADMM converges at every strength.
+
 Sources: B. Amos, L. Xu and J. Z. Kolter, *Input Convex Neural Networks*, ICML 2017; Z. Fang, S. Buchanan and J. Sulam,
 *What's in a Prior? Learned Proximal Networks for Inverse Problems*, ICLR 2024 (arXiv 2310.14344).
 """
 
 from __future__ import annotations
 
+import functools
 import math
-from typing import Any
+from typing import Any, ClassVar
 
 import equinox as eqx
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+import scipy.fft
 from jaxtyping import Array, Float, PyTree
 
 from ...core import loop
@@ -29,7 +38,7 @@ from ...core.stopping import gradient_norm
 from ...parts.adam import decaying_adam
 from ...parts.nets import convolve, halved
 
-__all__ = ["ConvexPotential", "adam_within_convex", "conjugates"]
+__all__ = ["ConvexPotential", "Potential", "RidgePotential", "adam_within_convex", "conjugates"]
 
 
 class ConvexPotential(eqx.Module):
@@ -85,6 +94,39 @@ class ConvexPotential(eqx.Module):
         return _softplus(self.sharpness * t) / self.sharpness
 
 
+class RidgePotential(eqx.Module):
+    """ψ of a grid of any size, which wraps around. The filters start as the cosine basis: ∇ψ(u) = u at b = 0.
+
+    **Arguments:** `dimensions` of the grid; `kernel`: the odd width of the filters; `noise`: its standard deviation,
+    which sets the first thresholds; `convexity`: α.
+    """
+
+    filters: Any
+    log_thresholds: Any
+    convexity: float = eqx.field(static=True)
+    is_dense: ClassVar[bool] = False
+
+    def __init__(self, dimensions: int, kernel: int, noise: float, convexity: float):
+        cosines = scipy.fft.dct(np.eye(kernel), norm="ortho") * math.sqrt(kernel)  # entries of a size near 1, for Adam
+        basis = functools.reduce(np.kron, [cosines] * dimensions)
+        thresholds = np.full(len(basis), noise / math.sqrt(len(basis)) / 2)
+        thresholds[0] /= 100  # the local mean is signal
+        dtype = jax.dtypes.canonicalize_dtype(float)
+        self.filters = basis.reshape(*[kernel] * dimensions, 1, -1).astype(dtype)
+        self.log_thresholds, self.convexity = np.log(thresholds).astype(dtype), float(convexity)
+
+    def __call__(self, u: Float[Array, ...]) -> Float[Array, ""]:
+        grid = [max(n, len(self.filters)) for n in u.shape]
+        spectra = jnp.fft.rfftn(self.filters[..., 0, :], grid, range(u.ndim))
+        squared_norm = jnp.max(jnp.sum(spectra.real**2 + spectra.imag**2, axis=-1))
+        filters = self.filters * jnp.sqrt((1 - 2 * self.convexity) / squared_norm)
+        beyond = jnp.abs(convolve(u[..., None], filters, "wrap")) - jnp.exp(self.log_thresholds)
+        return jnp.sum(jax.nn.relu(beyond) ** 2) / 2 + self.convexity * jnp.sum(u**2)
+
+
+Potential = ConvexPotential | RidgePotential
+
+
 @jax.custom_jvp
 def _softplus(t: Array) -> Array:
     return jnp.maximum(t, 0) + jnp.log1p(jnp.exp(-jnp.abs(t)))
@@ -109,14 +151,14 @@ def _is_mixing(network: PyTree) -> PyTree:
 class Inversion(Problem):
     """Σ_i ψ(y_i) − ⟨x_i, y_i⟩, convex in the y_i; at its minimum ∇ψ(y_i) = x_i."""
 
-    potential: ConvexPotential
+    potential: Potential
     points: Float[Array, "k ..."]
 
     def value(self, x: Float[Array, "k ..."]) -> Float[Array, ""]:
         return jnp.sum(jax.vmap(self.potential)(x)) - jnp.vdot(self.points, x)
 
 
-def conjugates(potential: ConvexPotential, points: Float[Array, "k ..."]) -> tuple[Array, Array]:
+def conjugates(potential: Potential, points: Float[Array, "k ..."]) -> tuple[Array, Array]:
     """ψ*(x) = max_y ⟨x, y⟩ − ψ(y) for each point x, and the root mean square of ∇ψ(y) − x at the y that was found."""
     rule = gradient_norm(1e-4 * math.sqrt(points.size))
     found = loop.run(Inversion(potential, points), points, optimizer(optax.lbfgs), steps=1000, stop=rule)
@@ -124,7 +166,7 @@ def conjugates(potential: ConvexPotential, points: Float[Array, "k ..."]) -> tup
 
 
 @eqx.filter_jit
-def _values(potential: ConvexPotential, y: Array, x: Array) -> tuple[Array, Array]:
+def _values(potential: Potential, y: Array, x: Array) -> tuple[Array, Array]:
     def one(y: Array, x: Array) -> tuple[Array, Array]:
         value, slope = jax.value_and_grad(potential)(y)
         return jnp.vdot(x, y) - value, jnp.sqrt(jnp.mean((slope - x) ** 2))

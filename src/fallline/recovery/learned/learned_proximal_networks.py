@@ -31,7 +31,8 @@ larger. The learning rate falls within each stage. The network sees signals in u
 
 Use it where examples are plenty and their density is wanted, or a denoiser with which `plug_and_play` converges.
 For denoising alone an unconstrained network is better. On digits of 8 × 8 pixels the prior rose with noise, but not for
-averages of two digits. Convolutional networks train some ten times slower than dense ones.
+averages of two digits. Convolutional networks train some ten times slower than dense ones. Photographs get a network
+of one layer, not the paper's deep one, which needs an accelerator.
 """
 
 from __future__ import annotations
@@ -58,11 +59,13 @@ from ...core.status import Ending, Status
 from ...parts.balancing import balance
 from ...parts.endings import ended
 from ...parts.scaling import column_scales
-from .convex_potentials import ConvexPotential, adam_within_convex, conjugates
+from .convex_potentials import ConvexPotential, Potential, RidgePotential, adam_within_convex, conjugates
+from .images import is_image, tiles
 
 __all__ = ["LearnedProximal", "learned_proximal_networks"]
 
-_KERNEL = 3  # the width of convolutions
+_KERNEL, _RIDGE_KERNEL = 3, 5  # the width of convolutions
+_BATCH, _RIDGE_BATCH = 200, 4  # samples of a step, or tiles
 _APART, _UNEVEN = 3.0, 10.0  # the spread of all numbers over that within an entry: to center each, and to warn
 _FEWEST = 10  # samples
 _RATES = 3e-3, 5e-4  # of Adam at the beginning of the first stage and of the second; later ones fall with γ
@@ -91,13 +94,13 @@ class ProximalMatching(EmpiricalRisk):
         clean = super().sample(rows)[0]
         return clean, clean + self.noise * jax.random.normal(noise, clean.shape, clean.dtype)
 
-    def losses(self, x: ConvexPotential, batch: tuple[Array, Array]) -> Float[Array, " n"]:
+    def losses(self, x: Potential, batch: tuple[Array, Array]) -> Float[Array, " n"]:
         clean, noisy = batch
         off = (jax.vmap(jax.grad(x))(noisy) - clean).reshape(len(clean), -1)
         matched = -jnp.expm1(-jnp.sum(off**2, axis=1) * self.inverse_gamma**2)
         return jnp.where(self.inverse_gamma > 0, matched, jnp.mean(jnp.abs(off), axis=1))
 
-    def measure(self, x: ConvexPotential) -> dict[str, Float[Array, ""]]:
+    def measure(self, x: Potential) -> dict[str, Float[Array, ""]]:
         return {"value": jnp.mean(self.losses(x, jax.tree.map(lambda a: a[: self.batch_size], self.data)))}
 
 
@@ -110,7 +113,7 @@ class LearnedProximal(eqx.Module, Result):
     It is a `Result` whose `x` is the denoiser itself, and a success if it leaves less noise than it was given.
     """
 
-    potential: ConvexPotential
+    potential: Potential
     center: Any
     spread: Any
     noise: Any
@@ -187,7 +190,7 @@ class LearnedProximal(eqx.Module, Result):
 
 
 @eqx.filter_jit
-def _gradients(potential: ConvexPotential, stack: Array) -> Array:
+def _gradients(potential: Potential, stack: Array) -> Array:
     return jax.vmap(jax.grad(potential))(stack)
 
 
@@ -195,14 +198,14 @@ def learned_proximal_networks(
     samples: Any,
     noise: float | None = None,
     *,
-    kind: str = "dense",
+    kind: str | None = None,
     hidden: int | None = None,
     layers: int = 2,
     sharpness: float = 10.0,
     convexity: float = 0.01,
     gammas: Sequence[float] | None = None,
-    steps: int = 6000,
-    batch_size: int = 200,
+    steps: int | None = None,
+    batch_size: int | None = None,
     key: Array | int = 0,
 ) -> LearnedProximal:
     """Learn a denoiser, and the prior of which it is the proximal map, from examples (Fang, Buchanan and Sulam 2024).
@@ -211,12 +214,15 @@ def learned_proximal_networks(
     - `samples`: clean signals, of shape (count, *signal); a tenth of them is held out.
     - `noise`: σ, the standard deviation of the noise to be removed; by default half that of the samples, or
       for a dense network that of each entry, if the entries have different units.
-    - `kind`: `"dense"`, or `"convolutional"` for grids, also of other sizes than the samples'.
+    - `kind`: `"dense"`; `"convolutional"` for grids, also of other sizes than the samples'; or `"ridge"`, a single
+      convolutional layer for photographs, which trains on tiles of 32 × 32 pixels and takes no `hidden`, `layers` or
+      `sharpness`. The default is `"ridge"` for images of that size or more, else `"dense"`.
     - `hidden`: the width of a layer, 64 by default; or its channels, 16. `layers`: K, at least 1.
     - `sharpness`: β, of the softplus; `convexity`: α; both see signals in units of the samples' standard deviation.
     - `gammas`: γ of each stage of matching, falling, in units of σ√n; by default 0.5, 0.4, 0.3, 0.2, 0.1 for single
       numbers, and 6.4, 3.2, 1.6, 0.8 for signals. With none the training ends after the first stage, at medians.
-    - `steps`: of Adam, half of them in the first stage; `batch_size`: samples in each; `key`: for all that is random.
+    - `steps`: of Adam, half of them in the first stage: 6,000, or 2,000 for `"ridge"`.
+    - `batch_size`: samples in each step: 200, or 4 tiles. `key`: for all that is random.
 
     **Returns:** a `LearnedProximal`, to be called with noisy signals, or given to `plug_and_play`.
 
@@ -236,9 +242,15 @@ def learned_proximal_networks(
     """
     expected = f"a real array of shape (count, *signal) with a count of at least {_FEWEST}"
     data = np.asarray(as_floats("samples", samples, expected))
-    if data.ndim < 1 or len(data) < _FEWEST:
-        raise InputError("samples", trees.describe(data), expected)
-    check_choice("kind", kind, ("convolutional", "dense"))
+    if kind is None:
+        kind = "ridge" if is_image(data.shape[1:]) else "dense"
+    check_choice("kind", kind, ("convolutional", "dense", "ridge"))
+    is_ridge = kind == "ridge"
+    used = tiles(data) if is_ridge and is_image(data.shape[1:]) else data
+    if used.ndim < 1 or len(used) < _FEWEST:
+        raise InputError("samples", trees.describe(data), expected + ", or images of as many tiles" * is_ridge)
+    data, steps = used, (2000 if is_ridge else 6000) if steps is None else steps
+    batch_size = (_RIDGE_BATCH if is_ridge else _BATCH) if batch_size is None else batch_size
     units = _units(data) if noise is None and kind == "dense" else 1.0
     center, spread, warnings = _frame(data := data / units, per_entry=kind == "dense")
     if not spread > 1e-6 * np.max(np.abs(center)):
@@ -254,7 +266,7 @@ def learned_proximal_networks(
         raise InputError(
             "noise", noise, f"a number in the units of the samples, whose standard deviation is {spread:.3g}"
         )
-    shape, kernel = data.shape[1:], _KERNEL if kind == "convolutional" else 0
+    shape, kernel = data.shape[1:], 0 if kind == "dense" else _KERNEL
     if kernel and not shape:
         raise InputError("kind", repr(kind), "'dense' for samples that are single numbers")
     hidden = (16 if kernel else 64) if hidden is None else hidden
@@ -271,7 +283,10 @@ def learned_proximal_networks(
     rows = (rng.permutation(data) - center) / spread
     both = np.stack([rows, rows + sigma * rng.standard_normal(rows.shape)]).astype(jax.dtypes.canonicalize_dtype(float))
     held, (clean, noisy) = both[:, : len(data) // 10], both[:, len(data) // 10 :]
-    network = ConvexPotential(rng, shape, int(hidden), int(layers), kernel, sharpness, convexity)
+    if is_ridge:
+        network = RidgePotential(len(shape), _RIDGE_KERNEL, sigma, convexity)
+    else:
+        network = ConvexPotential(rng, shape, int(hidden), int(layers), kernel, sharpness, convexity)
     ending, taken = Ending.STEP_LIMIT, 0
     for i, inverse_gamma in enumerate([0.0, *(1 / (gamma * sigma * root) for gamma in gammas)]):
         count = max(int(steps) // 2 // (len(gammas) if i else 1), 1)

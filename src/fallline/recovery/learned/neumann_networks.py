@@ -66,10 +66,11 @@ from ...core.solution import Solution
 from ...core.status import Ending, Status
 from ...parts.adam import decaying_adam
 from ...parts.balancing import balance
-from ...parts.nets import Perceptron
+from ...parts.nets import ConvNet, Perceptron
 from ..operators import Dense, Operator, as_operator
 from .gram import BATCH, Gram, measured
-from .wiener import Wiener, as_real
+from .images import is_image
+from .wiener import StationaryWiener, Wiener, as_real
 
 __all__ = ["Restorer", "Unrolled", "neumann_networks"]
 
@@ -77,7 +78,7 @@ Signal = Float[Array, "..."]
 _WIDTH = 128  # of the two hidden layers of the default network
 _DECAY = 0.5  # of the network's weights a step, in units of the step size
 _RATES = {"neumann": 1.0, "gradient descent": 1.0, "preconditioned": 0.1, "modl": 0.1}  # η or λ at the start
-_BATCH = 32  # examples of a step
+_BATCH, _PIXELS = 32, 8192  # the examples of a step; of images, as many as have so many pixels, and at least one
 _FAR = 3.0  # a mean signal of so many times the variation around it is taken out
 _BEHIND = 0.25  # the share of the mean's error by which a success may be worse than the Wiener filter
 _LOUD = 0.5  # noise above this share of the measurements is worth a warning
@@ -135,7 +136,7 @@ class RestorationLoss(EmpiricalRisk):
         return eqx.tree_at(lambda p: p.rebuild, self, rebuild, is_leaf=lambda leaf: leaf is None)
 
     def measure(self, x: PyTree) -> dict[str, Float[Array, ""]]:
-        return {"value": jnp.mean(self.losses(x, jax.tree.map(lambda a: a[:BATCH], self.data)))}
+        return {"value": jnp.mean(self.losses(x, jax.tree.map(lambda a: a[: BATCH * self.batch_size // _BATCH], self.data)))}
 
     def losses(self, x: PyTree, batch: Any) -> Float[Array, " n"]:
         model = self.rebuild(x)
@@ -287,8 +288,10 @@ def neumann_networks(
         if not np.any(examples[train]) or not np.any(examples[test]):
             raise InputError(name, "only zeros", "examples that are not 0")
     network_key, run_key = jax.random.split(check_key(key, "the training"))
-    units = _units(op, signals[train]) if network is None else 1.0
-    network = Perceptron(network_key, op.size, _WIDTH) if network is None else network
+    are_images = is_image(op.shape)
+    units = _units(op, signals[train]) if network is None and not are_images else 1.0
+    if network is None:
+        network = ConvNet(network_key) if are_images else Perceptron(network_key, op.size, _WIDTH)
     _check_network(network, op.shape, signals.dtype)
 
     clean = np.asarray(measured(op, signals))
@@ -308,12 +311,13 @@ def neumann_networks(
         op = Dense(op.matrix * np.ravel(units), op.signal)
     gram = Gram(op)
     pairs = _pulled(gram, op, jnp.asarray(y[train] - offset[1])) / scale, targets / scale
-    problem = RestorationLoss(gram, pairs, min(_BATCH, len(train)))
+    problem = RestorationLoss(gram, pairs, min(max(_PIXELS // op.size, 1) if are_images else _BATCH, len(train)))
     start = Unrolled(network, np.log(_RATES[form], dtype=signals.dtype), form, int(blocks))
     solver = optimizer(_adam, learning_rate=learning_rate, steps=max(int(steps), 1), weight_decay=_DECAY)
     training = loop.run(problem, start, solver, steps=steps, stop=None, key=run_key)
 
-    wiener = Wiener(signals[train], clean[train], float(np.mean(off[train] ** 2)))
+    known = signals[train], clean[train], float(np.mean(off[train] ** 2))
+    wiener = StationaryWiener(*known, op) if are_images else Wiener(*known)
     trivial = float(np.linalg.norm(mean - signals[test]) / np.linalg.norm(signals[test]))
     errors = np.inf, np.inf, trivial
     found = Restorer(op, gram, scale, training, wiener, noise, test, *errors, offset, tuple(warnings), units)

@@ -9,17 +9,23 @@ from __future__ import annotations
 
 from typing import Any
 
+import equinox as eqx
+import jax
 import jax.numpy as jnp
 import numpy as np
-from jaxtyping import Float, Inexact
+import scipy.ndimage
+from jaxtyping import Array, Float, Inexact
 
 from ...core import trees
 from ...core.errors import InputError
 from ...core.inputs import as_floats
+from ...parts.linalg import conjugate_gradient
+from ..operators import Operator
 
-__all__ = ["Wiener"]
+__all__ = ["StationaryWiener", "Wiener"]
 
 _ROUNDING = 1e-6  # singular values below this share of the largest are rounding errors of the data
+_TOLERANCE, _MOST_PRODUCTS = 1e-5, 1000  # of conjugate gradients
 
 
 class Wiener:
@@ -46,8 +52,11 @@ class Wiener:
         **Raises:** `InputError` for arrays of another shape.
         """
         many, is_single = self.stacked(y)
-        found = (self.mean + (as_real(many) - self.center) @ self.right.T @ self.left).reshape(-1, *self.shape)
+        found = self._restored(many)
         return found[0] if is_single else found
+
+    def _restored(self, y: Any) -> Float[np.ndarray, "n ..."]:
+        return (self.mean + (as_real(y) - self.center) @ self.right.T @ self.left).reshape(-1, *self.shape)
 
     def stacked(self, y: Any) -> tuple[Inexact[Any, "n ..."], bool]:
         """The measurements of one signal or of many as those of many, and whether they were of one."""
@@ -58,6 +67,44 @@ class Wiener:
             raise InputError("y", trees.describe(y), expected)
         y = y.astype(jnp.result_type(y.dtype, jnp.complex64)) if is_complex else y
         return y.reshape(-1, *shape), np.ndim(y) == len(shape)
+
+
+class StationaryWiener(Wiener):
+    """The filter of images whose covariance depends only on the distance of two pixels, so that few examples suffice.
+
+    C is diagonal in the Fourier basis, with the examples' mean power spectrum, smoothed over neighboring frequencies.
+    """
+
+    def __init__(self, signals: Any, clean: Any, variance: float, op: Operator):
+        self.shape, self.measured, self.op = np.shape(signals)[1:], clean[0], op
+        self.mean = np.mean(signals, dtype=np.float64)
+        power = np.mean(np.abs(np.fft.fft2(signals - self.mean, norm="ortho")) ** 2, axis=0)
+        self.root = np.sqrt(scipy.ndimage.uniform_filter(power, 3, mode="wrap").clip(0))
+        self.variance = max(variance, _ROUNDING * float(np.var(as_real(clean))))
+
+    def _restored(self, y: Any) -> Float[np.ndarray, "n ..."]:
+        level = jnp.full(self.shape, self.mean, float)
+        return np.asarray(_posterior_means(self.op, level, jnp.asarray(self.root), jnp.asarray(self.variance), y))
+
+
+@eqx.filter_jit
+def _posterior_means(op: Operator, mean: Array, root: Array, variance: Array, y: Array) -> Array:
+    """μ + L z for each y, where C = L² and (L XᵀX L + σ² I) z = L Xᵀ(y − Xμ)."""
+
+    def colored(z: Array) -> Array:
+        return jnp.real(jnp.fft.ifft2(root * jnp.fft.fft2(z)))
+
+    def pulled(measurements: Array) -> Array:
+        return colored(jnp.real(op.adjoint(measurements)))
+
+    def product(z: Array) -> Array:
+        return pulled(op.mv(colored(z))) + variance * z
+
+    def one(y: Array) -> Array:
+        right = pulled(y - op.mv(mean))
+        return mean + colored(conjugate_gradient(product, jnp.zeros_like(right), right, _TOLERANCE, _MOST_PRODUCTS)[0])
+
+    return jax.lax.map(one, y)
 
 
 def as_real(y: Any) -> Float[np.ndarray, "n m"]:
