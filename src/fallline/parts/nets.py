@@ -17,7 +17,9 @@ __all__ = ["ConvNet", "Perceptron", "UNet", "convolve", "halved", "mlp"]
 _RESIDUAL = 0.3  # the share of each block's output at the start
 
 
-def convolve(x: Float[Array, "... a"], weights: Float[Array, "... a b"], mode: str = "constant") -> Float[Array, "... b"]:
+def convolve(
+    x: Float[Array, "... a"], weights: Float[Array, "... a b"], mode: str = "constant"
+) -> Float[Array, "... b"]:
     """A convolution with an odd kernel and zeros around the grid, channels last, as one product of matrices.
 
     `mode` is that of `jnp.pad`. XLA's own convolution is five times slower inside compiled loops on a CPU.
@@ -59,7 +61,9 @@ class Perceptron(eqx.Module):
 class ConvNet(eqx.Module):
     """Convolutions of width 3 with ReLUs, from a grid of any size to one of the same; it is 0 at first.
 
-    Without biases f(c r) = c f(r) for c > 0. **Arguments:** `key`; `dimensions` of the grid; `channels`; `hidden` layers.
+    Without biases f(c r) = c f(r) for c > 0.
+
+    **Arguments:** `key`; `dimensions` of the grid; `channels`; `hidden` layers.
     """
 
     kernels: list[Array]

@@ -14,6 +14,8 @@ from ...distributed.decentralized_noise import PLACEMENTS, decentralized_noise
 from ...distributed.sharded import Sharded, shard
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import COLORS
+from ..effects import Effects, difference
+from ..seeds import shifted
 from .accuracy import accuracy, centered_split
 from .digits import digits, network
 
@@ -86,9 +88,9 @@ def _learners(regimes: dict[str, Any], scale: Scale, seeds: int) -> Built:
     ((pixels, labels), test), loss = centered_split(800), digits(1, None).loss
 
     @functools.cache
-    def runs(regime: str, learners: int, placement: str, size: float) -> dict[str, float]:
-        (wrong, examples, steps), found = regimes[regime], np.zeros(2)
-        for seed in range(seeds):
+    def runs(regime: str, learners: int, placement: str, size: float) -> dict[str, Any]:
+        (wrong, examples, steps), found = regimes[regime], []
+        for seed in map(shifted, range(seeds)):
             draw = np.random.default_rng(seed)
             told = np.where(draw.random(800) < wrong, draw.integers(10, size=800, dtype=np.int32), labels)
             rows = np.resize(
@@ -97,8 +99,9 @@ def _learners(regimes: dict[str, Any], scale: Scale, seeds: int) -> Built:
             problem = Sharded(loss, shard((pixels[rows], told[rows]), learners), 10)
             solver = decentralized_noise(0.5, size, placement=placement, local_steps=steps)
             run = loop.run(problem, network(seed), solver, steps=1500 // steps, key=seed, every=100)
-            found += 100 * np.array([accuracy(run.state.clients, test), accuracy(run.x, test)]) / seeds
-        return {"local": float(found[0]), "averaged": float(found[1])}
+            found.append([100 * float(accuracy(models, test)) for models in (run.state.clients, run.x)])
+        local, averaged = np.transpose(found)
+        return {"local": float(local.mean()), "averaged": float(averaged.mean()), "each seed": local.tolist()}
 
     return {"runs": runs, "regimes": list(regimes), "noises": NOISES[:1] if scale is Scale.SMOKE else NOISES}, []
 
@@ -129,6 +132,13 @@ def _best_gains(measured: Measured) -> Checks:
         yield Check(f"{regime}: points that the best noise gains", best - rows["no noise"]["local"], ">=", 1)
 
 
+def _gain_of_the_best(measured: Measured, seeds: int) -> Effects:
+    for regime, rows in measured.items():
+        best = max((row for name, row in rows.items() if name not in ("serial", "no noise")), key=lambda r: r["local"])
+        plain = rows["no noise"]["each seed"]
+        yield difference(f"{regime}: points that the best noise gains", best["each seed"], plain, ">")
+
+
 def _draw(measured: Measured, *axes: Any) -> None:
     for axis, (regime, rows) in zip(axes, measured.items(), strict=True):
         for which, color, mark in zip(("local", "averaged"), COLORS, "ox", strict=False):
@@ -149,6 +159,7 @@ _on_digits = functools.partial(
     control={"is_noisy": False},
     differs="no noise",
     draw=_draw,
+    effects=_gain_of_the_best,
 )
 
 WRONG_LABELS = _on_digits(
@@ -171,8 +182,9 @@ ELSEWHERE = _on_digits(
     build=functools.partial(_learners, OTHERS),
     judge=_best_gains,
     panels=3,
-    finding="Noise helps only against wrong labels. With clean ones the best of the five noises gains less than 0.1 "
-    "points; with 20 % of random labels it gains 11.",
+    finding="Noise helps only where the local models overfit. With clean labels they are already within half a point "
+    "of the serial baseline, so there is no gap for noise to close. With 20 % of random labels there is, and noise at "
+    "the gradient gains about 10 points.",
 )
 
 CLAIMS = (LINEAR, WRONG_LABELS, ELSEWHERE)

@@ -16,16 +16,18 @@ from ...distributed.sharded import Sharded, shard
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
 from ..effects import Effects, ratio
+from ..seeds import shifted
 
 __all__ = ["CLAIMS"]
 
+TUNING = 3  # seeds
 # Twelve settings each, around the best ones of a pilot run, which come first.
 GRIDS: dict[str, list[dict[str, Any]]] = {
     "DIFF2": [
         {"rounds": rounds, "step_size": size, "clip": clip, "difference_clip": second}
         for rounds, size in ((60, 0.3), (120, 0.2), (60, 0.1))
         for clip in (8, 4)
-        for second in (3, 5)
+        for second in (5, 8)
     ],
     "DP-GD": [
         {"rounds": rounds, "step_size": size, "clip": clip, "restart": 1}
@@ -56,16 +58,17 @@ def _insurance(rows: int, scale: Scale, seeds: int) -> Built:
 
     def run(setting: dict[str, Any], seed: int) -> tuple[float, float, list[float]]:
         """The means of ‖∇f‖² and of the loss over the last tenth of the rounds, and 61 values of the first."""
-        rounds = setting["rounds"]
+        rounds, seed = setting["rounds"], shifted(seed)
         history = loop.run(problem, _start(seed), solver(setting), steps=rounds, key=seed, every=rounds // 60).history
         squares = history["gradient_norm"] ** 2
         return float(squares[-6:].mean()), float(history["value"][-6:].mean()), squares.tolist()
 
     @functools.cache
     def tuned(name: str) -> dict[str, Any]:
-        trials = [] if scale is Scale.SMOKE else [run(setting, 0)[0] for setting in GRIDS[name]]
+        settings = [] if scale is Scale.SMOKE else GRIDS[name]
+        trials = [float(np.mean([run(setting, seed)[0] for seed in range(TUNING)])) for setting in settings]
         best = GRIDS[name][int(np.nanargmin(trials or [0]))]
-        squares, losses, lines = map(list, zip(*(run(best, 1 + seed) for seed in range(seeds)), strict=True))
+        squares, losses, lines = map(list, zip(*(run(best, TUNING + seed) for seed in range(seeds)), strict=True))
         return {"trials": trials, "setting": best, "squares": squares, "losses": losses, "curves": lines}
 
     spent = [solver(setting).spent(setting["rounds"]) for grid in GRIDS.values() for setting in grid]
@@ -89,7 +92,7 @@ def _nearer(measured: Measured, seeds: int) -> Effects:
 
 def _draw(measured: Measured, axis: Any) -> None:
     lines = {name: np.mean(row["curves"], axis=0) for name, row in measured.items()}
-    curves(axis, lines, np.linspace(0, 1, 61), xlabel="share of the rounds", ylabel="mean of ‖∇f‖²", yscale="log")
+    curves(axis, lines, np.linspace(0, 1, 61), xlabel="fraction of the rounds", ylabel="mean of ‖∇f‖²", yscale="log")
 
 
 _against_dp_gd = functools.partial(
@@ -97,9 +100,11 @@ _against_dp_gd = functools.partial(
     refuted_by="a squared gradient norm above 0.75 of DP-GD's, or a loss that is higher by more than 0.003.",
     kind="comparison",
     source="the experiments, here with a network 9–8–1 that predicts visits to a doctor, on 5 clients",
-    tolerance="Regression baselines. Each method has twelve settings on seed 0, and its best one is judged on the "
-    "seeds after it. Neither the tuning nor the standardizing of the data is private.",
-    seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 20},
+    tolerance="Regression baselines. Each method has twelve settings on three seeds, and its best one is judged on "
+    "other seeds. Neither the tuning nor the standardizing of the data is private. The grid was revised after a first "
+    "run, in which one tuning seed chose C₂ = 3. That is below the curvature of single examples, against the theorem's "
+    "hypothesis: the clipped differences then drift from the gradient between restarts, also with almost no noise.",
+    seeds={Scale.SMOKE: 1, Scale.SMALL: 12, Scale.FULL: 40},
     precision=32,
     measure=_both,
     method={"grid": "DIFF2"},
@@ -114,16 +119,12 @@ ALL_ROWS = _against_dp_gd(
     name="beats-dp-gd",
     statement="On 20,190 rows at ε = 1, DIFF2 comes nearer to a stationary point than private gradient descent.",
     build=functools.partial(_insurance, 20190),
-    finding="On four seeds of five DIFF2 wins, with a mean ‖∇f‖² of 3.8e-4 against 8.0e-4. On the fifth it ends at "
-    "4.4e-3, so that the mean of all is 1.5 times DP-GD's. The losses are equal to three digits.",
 )
 
 FEW_ROWS = _against_dp_gd(
     name="few-rows",
     statement="It does so on 4,000 of these rows too.",
     build=functools.partial(_insurance, 4000),
-    finding="Its training loss is worse, 0.4422 against 0.4387. Its mean squared gradient norm is 0.77 of DP-GD's, but "
-    "both vary by a factor of about 5 to 7 between seeds.",
 )
 
 CLAIMS = (ALL_ROWS, FEW_ROWS)

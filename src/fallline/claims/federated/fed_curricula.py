@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 from typing import Any
 
@@ -10,12 +11,14 @@ import numpy as np
 from ...federated.fed_curricula import fed_curricula
 from ...federated.local import fed_avg
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
+from ..convolutional import Convolutional
 from ..drawing import curves
-from .handwriting import accuracies, divided, network
+from ..effects import Effects, difference
+from .handwriting import accuracies, divided, network, testing
 
 __all__ = ["CLAIMS"]
 
-CLIENTS, ROUNDS = 20, 60
+CLIENTS, ROUNDS, DEEP_ROUNDS = 20, 60, 16
 # The concentration of the split, the number of clients with wrong labels, and the share of these.
 SETTINGS = {"unlike": (0.05, 0, 0), "alike": (0.5, 0, 0), "wrong labels": (0.05, 20, 0.2), "bad clients": (0.3, 8, 0.8)}
 
@@ -28,18 +31,44 @@ def _clients(setting: str, seed: int) -> list[Any]:
     ]
 
 
+def _coarse(pixels: Any, labels: Any) -> tuple[Any, Any]:
+    """The digits at 14 × 14 pixels."""
+    return pixels.reshape(-1, 14, 2, 14, 2).mean(axis=(2, 4)).reshape(-1, 196), labels
+
+
 @functools.cache  # claims and controls share runs
-def _curve(setting: str, seeds: int, order: str, client_order: str = "vanilla") -> list[float]:
-    """The accuracy after each round, as a mean over the seeds."""
-    base = fed_avg(0.1, local_steps=20, sampled=5)
-    method = fed_curricula(base, order=order, client_order=client_order, rounds=ROUNDS)
-    runs = [accuracies(method, network(seed, 64), _clients(setting, seed), 16, ROUNDS, seed) for seed in range(seeds)]
-    return np.mean(runs, axis=0).round(4).tolist()
+def _curves(setting: str, seeds: int, order: str, client_order: str = "vanilla", *, deep: bool = False) -> list[Any]:
+    """The accuracy of each seed after each round; `deep`: a convolutional network, and about ten local epochs."""
+    rounds, base = (DEEP_ROUNDS if deep else ROUNDS), fed_avg(0.1, local_steps=125 if deep else 20, sampled=5)
+    method = fed_curricula(base, order=order, client_order=client_order, rounds=rounds)
+
+    def run(seed: int) -> list[float]:
+        clients = _clients(setting, seed)
+        if not deep:
+            return accuracies(method, network(seed, 64), clients, 16, rounds, seed)
+        start: Any = Convolutional(np.random.default_rng(seed), 14, (6, 12))
+        return accuracies(method, start, [_coarse(*own) for own in clients], 16, rounds, seed, _coarse(*testing()))
+
+    return [run(seed) for seed in range(seeds)]
+
+
+def _gains(measured: Measured, first: str, second: str) -> Any:
+    """Of each seed, in the last quarter of the rounds."""
+    gains = np.subtract(measured[first], measured[second])
+    return gains[:, -(gains.shape[1] // 4) :].mean(axis=1)
 
 
 def _gain(measured: Measured, first: str, second: str) -> float:
-    """In the last quarter of the rounds."""
-    return float(np.mean(np.subtract(measured[first], measured[second])[-ROUNDS // 4 :]))
+    return float(np.mean(_gains(measured, first, second)))
+
+
+def _over(other: str, measured: Measured, seeds: int) -> Effects:
+    yield difference(f"gain over {other}", _gains(measured, "ordered", other), 0.0, ">")
+
+
+def _draw(measured: Measured, axis: Any) -> None:
+    means = {name: np.mean(runs, axis=0) for name, runs in measured.items()}
+    curves(axis, means, xlabel="round", ylabel="test accuracy")
 
 
 def _seeds(scale: Scale, seeds: int) -> Built:
@@ -59,7 +88,7 @@ _claim = functools.partial(
     method={"order": "curriculum"},
     control={"order": "anti"},
     differs="the hard ones come first",
-    draw=lambda measured, axis: curves(axis, measured, xlabel="round", ylabel="test accuracy"),
+    draw=_draw,
 )
 
 WRONG_LABELS = _claim(
@@ -68,23 +97,31 @@ WRONG_LABELS = _claim(
     refuted_by="a gain below 1.5 points in the last quarter of the rounds.",
     tolerance="Regression baselines.",
     measure=lambda track, seeds, order: {
-        "ordered": _curve("wrong labels", seeds, order),
-        "plain": _curve("wrong labels", seeds, "vanilla"),
+        "ordered": _curves("wrong labels", seeds, order),
+        "plain": _curves("wrong labels", seeds, "vanilla"),
     },
     judge=lambda measured: [Check("gain over plain training", _gain(measured, "ordered", "plain"), ">=", 0.015)],
+    effects=functools.partial(_over, "plain"),
 )
 
 
-def _on_clean_data(track: Track, seeds: int, order: str) -> Measured:
+def _on_clean_data(track: Track, seeds: int, order: str, deep: bool = False) -> Measured:
+    run = functools.partial(_curves, deep=deep)
     orders = {"ordered": order, "plain": "vanilla"}
-    found = {f"{split}, {name}": _curve(split, seeds, orders[name]) for split in ("unlike", "alike") for name in orders}
-    return {**found, "unlike, hard first": _curve("unlike", seeds, "anti")}
+    found = {f"{split}, {name}": run(split, seeds, orders[name]) for split in ("unlike", "alike") for name in orders}
+    return {**found, "unlike, hard first": run("unlike", seeds, "anti")}
 
 
 def _matters_more(measured: Measured) -> Checks:
     unlike, alike = (_gain(measured, f"{split}, ordered", f"{split}, plain") for split in ("unlike", "alike"))
     yield Check("gain over hard first", _gain(measured, "unlike, ordered", "unlike, hard first"), ">=", 0.03)
     yield Check("gain over plain training for unlike clients, less that for alike ones", unlike - alike, ">=", 0.01)
+
+
+def _helps_more(measured: Measured, seeds: int) -> Effects:
+    unlike, alike = (_gains(measured, f"{split}, ordered", f"{split}, plain") for split in ("unlike", "alike"))
+    yield difference("gain over hard first", _gains(measured, "unlike, ordered", "unlike, hard first"), 0.0, ">")
+    yield difference("gain over plain training for unlike clients, less that for alike ones", unlike, alike, ">")
 
 
 UNLIKE_CLIENTS = _claim(
@@ -95,6 +132,7 @@ UNLIKE_CLIENTS = _claim(
     tolerance="Regression baselines.",
     measure=_on_clean_data,
     judge=_matters_more,
+    effects=_helps_more,
     finding="On clean digits the order hardly matters, and plain training is best. Unlike clients reach 80.6% with "
     "easy examples first, 80.5% with hard ones first and 81.6% without an order; alike ones 88.1% with easy examples "
     "first and 89.5% without an order.",
@@ -106,10 +144,21 @@ ORDER_OF_CLIENTS = _claim(
     refuted_by="a gain below 1 point in the last quarter of the rounds.",
     tolerance="Regression baselines.",
     measure=lambda track, seeds, order: {
-        "ordered": _curve("bad clients", seeds, "vanilla", order),
-        "hard first": _curve("bad clients", seeds, "vanilla", "anti"),
+        "ordered": _curves("bad clients", seeds, "vanilla", order),
+        "hard first": _curves("bad clients", seeds, "vanilla", "anti"),
     },
     judge=lambda measured: [Check("gain over hard first", _gain(measured, "ordered", "hard first"), ">=", 0.01)],
+    effects=functools.partial(_over, "hard first"),
 )
 
-CLAIMS = (WRONG_LABELS, UNLIKE_CLIENTS, ORDER_OF_CLIENTS)
+CONVOLUTIONAL = dataclasses.replace(
+    UNLIKE_CLIENTS,
+    name="convolutional",
+    statement="It does so with a convolutional network and ten local epochs, as in the paper.",
+    source="the experiments; here two convolutions on digits of 14 × 14 pixels, 20 clients, 5 in a round, 16 rounds",
+    tolerance="Those of `unlike-clients`, after whose failure this experiment was added.",
+    method={"order": "curriculum", "deep": True},
+    finding="",
+)
+
+CLAIMS = (WRONG_LABELS, UNLIKE_CLIENTS, ORDER_OF_CLIENTS, CONVOLUTIONAL)

@@ -1,4 +1,4 @@
-"""Pruning all layers together: better than the same share in each, and a minimum where layers are narrow."""
+"""Pruning all layers together: better than the same fraction of each, and a minimum where layers are narrow."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from jaxtyping import Array, PyTree
 from ...networks.global_magnitude_pruning import masked, prune
 from ...parts.dense import DenseNetwork, dense_network
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
+from ..convolutional import Convolutional
 from ..effects import Effects, difference
 from ..network import split
 from ..seeds import shifted
@@ -22,6 +23,15 @@ from ..seeds import shifted
 __all__ = ["CLAIMS"]
 
 WIDE, NARROW = (64, 300, 100, 10), (64, *[64] * 8, 10)
+CHANNELS = (16, 32, 32)
+
+
+def _start(draw: np.random.Generator, sizes: tuple[int, ...]) -> Any:
+    """He's initialization of a dense network, or for `CHANNELS` of a convolutional one."""
+    if sizes == CHANNELS:
+        return Convolutional(draw, 8, sizes)
+    layers = [(draw.standard_normal((b, a)) * np.sqrt(2 / a), np.zeros(b)) for a, b in itertools.pairwise(sizes)]
+    return dense_network(jax.tree.map(np.float32, layers))
 
 
 @functools.partial(jax.jit, static_argnames="steps")
@@ -41,11 +51,9 @@ def _train(network: Any, mask: PyTree, pixels: Array, labels: Array, key: Array,
 
 
 @functools.cache
-def _dense(seed: int, sizes: tuple[int, ...], steps: int) -> tuple[DenseNetwork, float]:
+def _trained(seed: int, sizes: tuple[int, ...], steps: int) -> tuple[DenseNetwork, float]:
     """A trained network and its accuracy, which the claim and its control share."""
-    draw = np.random.default_rng(shifted(seed))
-    layers = [(draw.standard_normal((b, a)) * np.sqrt(2 / a), np.zeros(b)) for a, b in itertools.pairwise(sizes)]
-    start = dense_network(jax.tree.map(np.float32, layers))
+    start = _start(np.random.default_rng(shifted(seed)), sizes)
     (pixels, labels), _ = split(1200)
     every = jax.tree.map(lambda a: jnp.ones(a.shape, bool), start)
     trained = _train(start, every, pixels, labels, jax.random.key(shifted(seed)), steps)
@@ -59,7 +67,7 @@ def _accuracy(network: DenseNetwork) -> float:
 
 def _tasks(scale: Scale, seeds: int, *, sizes: tuple[int, ...], sparsity: float) -> Built:
     steps = {Scale.SMOKE: 300, Scale.SMALL: 1000, Scale.FULL: 10_000}[scale]
-    accuracy = min(_dense(seed, sizes, steps)[1] for seed in range(seeds))
+    accuracy = min(_trained(seed, sizes, steps)[1] for seed in range(seeds))
     return {"sizes": sizes, "sparsity": sparsity, "steps": steps, "seeds": seeds}, [
         Check("least accuracy of the networks before", accuracy, ">=", 0.85)
     ]
@@ -73,14 +81,14 @@ def _pruned(
     alternative: Any = {"method": "global"} if "minimum" in options else {"method": "uniform"}
     (pixels, labels), _ = split(1200)
     for seed in track(range(seeds), "seeds"):
-        network, accuracy = _dense(seed, sizes, steps)
+        network, accuracy = _trained(seed, sizes, steps)
         found["before"].append(accuracy)
         for name, given in (("accuracy", options), ("alternative", alternative)):
             pruned = prune(network, sparsity, **given)
             after = _train(pruned.model, pruned.mask, pixels, labels, jax.random.key(shifted(seed)), steps // 2)
             found[name].append(_accuracy(after))
         found["count"].append(sum(int(jnp.sum(a != 0)) for a in after.weights))
-    weights = sum(a * b for a, b in itertools.pairwise(sizes))
+    weights = sum(a.size for a in _trained(0, sizes, steps)[0].weights)
     return {**found, "wanted": weights - round(sparsity * weights)}
 
 
@@ -137,4 +145,24 @@ MINIMUM = Claim(
     effects=_gain,
 )
 
-CLAIMS = (POOLED, MINIMUM)
+CONVOLUTIONAL = Claim(
+    name="convolutional",
+    statement="In a convolutional network with 5% of the weights left, the largest of all layers together do better "
+    "than the largest of each.",
+    refuted_by="A mean accuracy after fine-tuning that is less than 1 point above that of equal fractions.",
+    kind="comparison",
+    source="The comparison on image data; here handwritten digits and three convolutions of 16, 32 and 32 channels",
+    tolerance="1 point is six test images. This experiment was added after `pooled` had failed, because the paper's "
+    "networks are convolutional.",
+    seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 20},
+    build=functools.partial(_tasks, sizes=CHANNELS, sparsity=0.95),
+    measure=_pruned,
+    method={"options": {"method": "global"}},
+    control={"options": {"method": "uniform"}},
+    differs="the same fraction of each layer",
+    judge=functools.partial(_is_better, margin=0.01),
+    precision=32,
+    effects=_gain,
+)
+
+CLAIMS = (POOLED, MINIMUM, CONVOLUTIONAL)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 from typing import Any
 
@@ -13,6 +14,7 @@ from jaxtyping import Array
 
 from ...core.sweep import sweep
 from ...parts.curvature import gradient_and_hvp
+from ...policy.networks import Policy
 from ...policy.normalized_policy_gradient import METHODS, policy_gradient, tracked_gradient
 from ...policy.rollout import PolicyProblem
 from ...policy.tasks import point_mass
@@ -130,7 +132,7 @@ class _Gains(eqx.Module):
 
 
 @functools.cache
-def _returns(method: str, seeds: int, episodes: int, baseline: bool) -> dict[str, Any]:
+def _returns(method: str, seeds: int, episodes: int, baseline: bool, hidden: tuple[int, ...]) -> dict[str, Any]:
     """The discounted return of each seed, at the best of five step sizes."""
     rule, problem = METHODS[method], PolicyProblem(point_mass(), 0.95, evaluations=256)
     sizes = (0.1, 0.25, 0.5, 1.5, 5.0) if rule.normalizes else (0.001, 0.003, 0.01, 0.03, 0.1)
@@ -138,7 +140,7 @@ def _returns(method: str, seeds: int, episodes: int, baseline: bool) -> dict[str
     solvers = [policy_gradient(size, method, "paper", baseline=baseline) for size in sizes]
     runs = sweep(
         problem,
-        _Gains(jnp.zeros(2)),
+        Policy(problem.environment, hidden, key=shifted(0)) if hidden else _Gains(jnp.zeros(2)),
         solvers,
         list(map(shifted, range(seeds))),
         steps=steps,
@@ -157,10 +159,12 @@ def _mass(scale: Scale, seeds: int) -> Built:
     return {"seeds": seeds}, [Check("least eigenvalue of the Fisher matrix at the start", least, ">=", 0.01)]
 
 
-def _compare(track: Track, seeds: int, methods: tuple[str, ...], episodes: int = 1000) -> Measured:
+def _compare(
+    track: Track, seeds: int, methods: tuple[str, ...], episodes: int = 1000, hidden: tuple[int, ...] = ()
+) -> Measured:
     """The first of the methods plays `episodes` episodes, and the others 1,000."""
     return {
-        name: _returns(name.split()[0], seeds, 1000 if i else episodes, name.endswith("baseline"))
+        name: _returns(name.split()[0], seeds, 1000 if i else episodes, name.endswith("baseline"), hidden)
         for i, name in enumerate(track(methods, "methods"))
     }
 
@@ -236,4 +240,16 @@ HESSIAN = Claim(
     effects=_earns_more,
 )
 
-CLAIMS = (RATES, POINT_MASS, HESSIAN)
+NETWORK = dataclasses.replace(
+    POINT_MASS,
+    name="network-policy",
+    statement="With a policy of two hidden layers, as in the paper, N-PG-IGT earns more on the point mass than the "
+    "plain policy gradient after 1,000 episodes, without a baseline and at the best of five step sizes.",
+    refuted_by="a lower mean return.",
+    tolerance="None: the means are compared. This experiment was added after `point-mass` had shown no effect.",
+    method={"methods": ("n-pg-igt", "plain"), "hidden": (32, 32)},
+    judge=lambda measured: [Check("mean return, above the plain method's", _lead(measured, np.mean), ">=", 0)],
+    finding="",
+)
+
+CLAIMS = (RATES, POINT_MASS, HESSIAN, NETWORK)

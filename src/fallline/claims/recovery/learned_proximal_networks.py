@@ -13,6 +13,7 @@ from ...recovery.learned.plug_and_play import plug_and_play
 from ...recovery.operators import Dense
 from ..claim import Built, Check, Claim, Measured, Scale, Track
 from ..drawing import curves
+from . import photographs
 
 __all__ = ["CLAIMS"]
 
@@ -203,4 +204,42 @@ DEBLURRED = Claim(
     precision=32,
 )
 
-CLAIMS = (LAPLACE, SCORED, DEBLURRED)
+
+def _photographs(scale: Scale, seeds: int) -> Built:
+    side, steps = {Scale.SMOKE: (64, 100), Scale.SMALL: (128, 2000), Scale.FULL: (128, 20_000)}[scale]
+    task, sigma = photographs.deblurring(side), 3 * photographs.NOISE
+    denoiser = learned_proximal_networks(task.training[1], sigma, steps=steps)
+    return {"task": task, "denoiser": denoiser, "strength": (photographs.NOISE / sigma) ** 2 / float(task.op.gain)}, []
+
+
+def _identity(image: Any) -> Any:
+    return image
+
+
+def _restored(track: Track, task: photographs.Deblurring, denoiser: Any, strength: float) -> Measured:
+    found = [plug_and_play(task.op, y, denoiser, strength=strength, steps=50).x for y in track(task.test[0], "images")]
+    return photographs.beside_wiener(task, np.stack(found))
+
+
+PHOTOGRAPH = Claim(
+    name="photograph",
+    statement="Plug-and-play with the learned denoiser restores blurred, noisy photographs of 128 × 128 pixels better "
+    "than the Wiener filter.",
+    refuted_by="a lower mean PSNR on twelve pieces that training did not see.",
+    kind="comparison",
+    source="the experiments on deblurring; here a network of one layer, on pieces of scikit-learn's two photographs",
+    tolerance="None: the means are compared. The strength is the ratio of the noise variances, and is not tuned. The "
+    "interval is over the test images, for one training.",
+    build=_photographs,
+    measure=_restored,
+    control={"denoiser": _identity},
+    differs="the denoiser returns its input",
+    judge=photographs.above_wiener,
+    draw=photographs.draw,
+    precision=32,
+    finding="The gain is in smooth regions, where the Wiener filter leaves noise: up to 10 dB. On the three pieces of "
+    "foliage the Wiener filter is 0.1 to 0.2 dB ahead.",
+    effects=photographs.gain,
+)
+
+CLAIMS = (LAPLACE, SCORED, DEBLURRED, PHOTOGRAPH)

@@ -1,4 +1,4 @@
-"""Neumann networks: the identity behind them, and handwritten digits from few or missing pixels."""
+"""Neumann networks: the identity behind them, digits from few or missing pixels, and blurred photographs."""
 
 from __future__ import annotations
 
@@ -6,16 +6,20 @@ import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Float
 
+from ...parts.nets import ConvNet
 from ...problems.digits import SIDE, digits
 from ...recovery.learned.gram import Gram
 from ...recovery.learned.neumann_networks import Restorer, Unrolled, neumann_networks
 from ...recovery.operators import Dense
 from ..claim import Built, Check, Claim, Measured, Scale, Track
+from ..effects import Effects, difference
 from ..seeds import shifted
+from . import photographs
 
 __all__ = ["CLAIMS"]
 
@@ -185,4 +189,75 @@ DESCENT = Claim(
     finding="Gradient descent is 0.3 dB ahead from 16 random measurements, and 0.1 dB with the center missing.",
 )
 
-CLAIMS = (IDENTITY, DIGITS, DESCENT)
+
+# ---- photographs -----------------------------------------------------------------------------------
+
+
+def _photographs(scale: Scale, seeds: int) -> Built:
+    side, steps = {Scale.SMOKE: (64, 60), Scale.SMALL: (128, 300), Scale.FULL: (128, 5000)}[scale]
+    return {"task": photographs.deblurring(side), "steps": steps}, []
+
+
+def _deblurred(track: Track, task: photographs.Deblurring, steps: int) -> Measured:
+    restore = neumann_networks(task.op, *task.training, form="preconditioned", steps=steps, key=shifted(0))
+    return photographs.beside_wiener(task, restore(task.test[0]))
+
+
+PHOTOGRAPH = Claim(
+    name="photograph",
+    statement="A preconditioned Neumann network restores blurred, noisy photographs of 128 × 128 pixels better than "
+    "the Wiener filter.",
+    refuted_by="a lower mean PSNR on twelve pieces that training did not see.",
+    kind="comparison",
+    source="the experiments on deblurring; here pieces of scikit-learn's two photographs",
+    tolerance="None: the means are compared. The interval is over the test images, for one training.",
+    build=_photographs,
+    measure=_deblurred,
+    control={"steps": 0},
+    differs="no training, which leaves R = 0",
+    judge=photographs.above_wiener,
+    draw=photographs.draw,
+    precision=32,
+    effects=photographs.gain,
+)
+
+
+def _pieces(scale: Scale, seeds: int) -> Built:
+    steps = {Scale.SMOKE: 30, Scale.SMALL: 200, Scale.FULL: 5000}[scale]
+    return {"task": photographs.deblurring(32), "steps": steps, "seeds": seeds}, []
+
+
+def _forms(track: Track, task: photographs.Deblurring, steps: int, seeds: int) -> Measured:
+    def mean_psnr(form: str, seed: int) -> float:
+        network = ConvNet(jax.random.key(seed), channels=8)
+        restore = neumann_networks(task.op, *task.training, network, form=form, steps=steps, key=seed)
+        return float(np.mean(photographs.psnr(restore(task.test[0]), task.test[1])))
+
+    forms = track(("neumann", "gradient descent"), "forms")
+    return {form: [mean_psnr(form, shifted(seed)) for seed in range(seeds)] for form in forms}
+
+
+def _lead(measured: Measured, seeds: int) -> Effects:
+    yield difference("decibels above gradient descent", measured["neumann"], measured["gradient descent"], ">")
+
+
+CONVOLUTIONAL = Claim(
+    name="convolutional",
+    statement="With the same convolutional network, a Neumann network deblurs images of 32 × 32 pixels better than "
+    "unrolled gradient descent.",
+    refuted_by="a lower mean PSNR on pieces that training did not see.",
+    kind="comparison",
+    source="the table of experiments; pieces of scikit-learn's two photographs instead of CIFAR-10",
+    tolerance="None: the means are compared. Both have the default learning rate. This experiment was added after the "
+    "one on digits had failed, because the paper's networks are convolutional.",
+    seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 20},
+    build=_pieces,
+    measure=_forms,
+    control={"steps": 0},
+    differs="no training, which leaves R = 0, and the two the same",
+    judge=lambda measured: [Check(lead.name, lead.value, ">=", 1e-3) for lead in _lead(measured, 0)],
+    precision=32,
+    effects=_lead,
+)
+
+CLAIMS = (IDENTITY, DIGITS, DESCENT, PHOTOGRAPH, CONVOLUTIONAL)

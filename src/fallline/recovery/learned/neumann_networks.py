@@ -36,9 +36,8 @@ Departures: η begins at 1/‖X‖² and λ at 0.1 ‖X‖². The loss is the me
 along a cosine, and the weights decay: without that the network memorized the examples. The noise is that of the
 given measurements, not resampled. Up to 1,024 variables T is exact; beyond, it is ten steps of conjugate gradients.
 
-Use it where there are some hundred example signals or more, and X is known. On handwritten digits it is some 3 dB
-better than the Wiener filter, and as good as unrolled gradient descent, not better. Photographs need a convolutional
-`network` and an accelerator: on blurred pieces of 16 × 16 pixels the default one was no better than the Wiener filter.
+Use it where X is known, and there are some hundred example signals or some dozen photographs. To undo a blur, take
+`form="preconditioned"`. A step on a photograph of 128 × 128 pixels takes about a quarter of a second on a CPU.
 """
 
 from __future__ import annotations
@@ -136,7 +135,9 @@ class RestorationLoss(EmpiricalRisk):
         return eqx.tree_at(lambda p: p.rebuild, self, rebuild, is_leaf=lambda leaf: leaf is None)
 
     def measure(self, x: PyTree) -> dict[str, Float[Array, ""]]:
-        return {"value": jnp.mean(self.losses(x, jax.tree.map(lambda a: a[: BATCH * self.batch_size // _BATCH], self.data)))}
+        return {
+            "value": jnp.mean(self.losses(x, jax.tree.map(lambda a: a[: BATCH * self.batch_size // _BATCH], self.data)))
+        }
 
     def losses(self, x: PyTree, batch: Any) -> Float[Array, " n"]:
         model = self.rebuild(x)
@@ -159,7 +160,7 @@ class Restorer(Result):
 
     **Fields:**
     - `held_out`: the numbers of the examples that training did not see; `error`: ‖β̂ − β‖ / ‖β‖ over these;
-      `wiener_error`: that of the Wiener filter, whose answer is `wiener(y)`.
+      `wiener_error`: that of the Wiener filter, whose answer is `wiener(y)`; for images it is stationary.
     - `noise`: ‖y − Xβ‖ / ‖y‖ over the examples; `scale`: the root mean square of the signals.
     - `training`: the `Solution`; its `x` is the trained `Unrolled`.
     - `mean_error`: the error of the mean of the signals; `offset`: the signal and its measurements that are taken out
@@ -240,7 +241,7 @@ def neumann_networks(
     *,
     form: str = "neumann",
     blocks: int = 6,
-    steps: int = 2000,
+    steps: int | None = None,
     learning_rate: float = 3e-3,
     key: Array | int = 0,
 ) -> Restorer:
@@ -251,10 +252,11 @@ def neumann_networks(
     - `y`, `signals`: the measurements of each example, of shape (examples, *out_shape), and the real signals, of shape
       (examples, *shape). A fifth of them, drawn at random, is held out to test the answer.
     - `network`: R, any Equinox module or function from a signal to an array of its shape. It sees signals of root mean
-      square 1. By default a dense network with two hidden layers of 128, for small signals; if their entries have
-      different units and `op` is a matrix, it sees each in its own.
+      square 1. By default three convolutions for images of 32 × 32 pixels or more, and else a dense network with two
+      hidden layers of 128; if the entries have different units and `op` is a matrix, that sees each in its own.
     - `form`: `"neumann"`, `"preconditioned"`, `"gradient descent"` or `"modl"`; `blocks`: B.
-    - `steps`, `learning_rate`: of Adam, with 32 examples a step; `key`: for the network and the minibatches.
+    - `steps`, `learning_rate`: of Adam. By default 2,000 steps with 32 examples each; for images 300, with 8,192
+      pixels or one image. `key`: for the network and the minibatches.
 
     **Returns:** a function of new measurements that also says how good it is: `print` it.
 
@@ -275,9 +277,11 @@ def neumann_networks(
     """
     check_choice("form", form, _RATES)
     check_count("blocks", blocks, 0)
+    op = as_operator(op)
+    are_images = is_image(op.shape)
+    steps = (300 if are_images else 2000) if steps is None else steps
     check_count("steps", steps, 0)
     check_positive("learning_rate", learning_rate)
-    op = as_operator(op)
     signals = _examples("signals", signals, op.shape)
     y = _examples("y", y, op.out_shape, op.dtype)
     if len(y) != len(signals) or len(y) < 2:
@@ -288,7 +292,6 @@ def neumann_networks(
         if not np.any(examples[train]) or not np.any(examples[test]):
             raise InputError(name, "only zeros", "examples that are not 0")
     network_key, run_key = jax.random.split(check_key(key, "the training"))
-    are_images = is_image(op.shape)
     units = _units(op, signals[train]) if network is None and not are_images else 1.0
     if network is None:
         network = ConvNet(network_key) if are_images else Perceptron(network_key, op.size, _WIDTH)

@@ -1,0 +1,61 @@
+"""Signals that are photographs: the stationary Wiener filter, the ridge denoiser, and the default networks."""
+
+import jax
+import numpy as np
+import pytest
+
+from fallline import InputError
+from fallline.claims.recovery.photographs import NOISE, deblurring, psnr
+from fallline.parts.nets import ConvNet
+from fallline.recovery import FromFunctions, learned_proximal_networks, neumann_networks, plug_and_play
+from fallline.recovery.learned.convex_potentials import RidgePotential
+from fallline.recovery.learned.wiener import StationaryWiener
+
+DRAW = np.random.default_rng(0)
+
+
+def test_the_stationary_filter_is_the_formula_with_a_circulant_covariance(x64):
+    examples, seen = 3 + DRAW.normal(size=(20, 4, 5)).cumsum(axis=1), DRAW.random((4, 5)) < 0.6
+    op = FromFunctions(lambda x: x * seen, lambda y: y * seen, (4, 5))
+    wiener, y = StationaryWiener(examples, examples * seen, 0.1, op), DRAW.normal(size=(4, 5)) * seen
+    covariance = np.fft.ifft2(wiener.root**2 * np.fft.fft2(np.eye(20).reshape(20, 4, 5))).real.reshape(20, 20)
+    x, mean = np.diag(seen.ravel()), examples.mean()
+    gain = covariance @ x @ np.linalg.inv(x @ covariance @ x + 0.1 * np.eye(20))
+    np.testing.assert_allclose(wiener(y).ravel(), mean + gain @ (y - mean * seen).ravel(), atol=1e-3)
+    assert covariance[0, 0] == pytest.approx(examples.var())
+
+
+@pytest.mark.parametrize("shape", [(7, 6), (9,), (3, 8)])
+def test_without_thresholds_the_ridge_denoiser_is_the_identity(x64, shape):
+    image = DRAW.normal(size=shape)
+    np.testing.assert_allclose(jax.jit(jax.grad(RidgePotential(len(shape), 5, 1e-12, 0.01)))(image), image, atol=1e-9)
+
+
+def test_the_ridge_denoiser_is_nonexpansive_for_any_filters(x64):
+    potential = jax.tree.map(lambda a: a + (a.ndim > 1) * DRAW.normal(size=a.shape), RidgePotential(2, 5, 0.1, 0.01))
+    values = np.linalg.eigvalsh(jax.jit(jax.hessian(potential))(DRAW.normal(size=(6, 7))).reshape(42, 42))
+    assert values[0] >= 0.02 - 1e-9 and 0.5 < values[-1] <= 1 + 1e-9
+
+
+def test_too_few_tiles_are_named():
+    with pytest.raises(InputError, match="images of as many tiles"):
+        learned_proximal_networks(DRAW.normal(size=(2, 64, 64)))
+
+
+@pytest.mark.slow
+def test_plug_and_play_beats_the_wiener_filter_on_a_photograph(x32):
+    task = deblurring(128)
+    examples, (y, original) = task.training[1], (images[:1] for images in task.test)
+    denoiser = learned_proximal_networks(examples, 3 * NOISE, steps=100)
+    found = plug_and_play(task.op, y[0], denoiser, strength=1 / 9 / task.op.gain, steps=30).x
+    wiener = StationaryWiener(examples, task.training[0], NOISE**2, task.op)
+    assert denoiser.success and psnr(found[None], original) > psnr(wiener(y), original) + 0.2
+
+
+@pytest.mark.slow
+def test_images_get_a_convolutional_network_and_a_wiener_filter_that_needs_few_examples(x32):
+    task = deblurring(32)
+    restore = neumann_networks(task.op, *(images[::20] for images in task.training), blocks=1, steps=2)
+    assert isinstance(restore.training.x.network, ConvNet)
+    y, originals = task.test
+    assert np.linalg.norm(restore.wiener(y) - originals) < 0.95 * np.linalg.norm(y - originals)
