@@ -136,6 +136,7 @@ def _returns(method: str, seeds: int, episodes: int, baseline: bool, hidden: tup
     """The discounted return of each seed, at the best of five step sizes."""
     rule, problem = METHODS[method], PolicyProblem(point_mass(), 0.95, evaluations=256)
     sizes = (0.1, 0.25, 0.5, 1.5, 5.0) if rule.normalizes else (0.001, 0.003, 0.01, 0.03, 0.1)
+    sizes = tuple(size / 4 for size in sizes) if hidden else sizes
     steps = episodes // 2 if rule.uses_hessian else episodes
     solvers = [policy_gradient(size, method, "paper", baseline=baseline) for size in sizes]
     runs = sweep(
@@ -246,7 +247,8 @@ NETWORK = dataclasses.replace(
     statement="With a policy of two hidden layers, as in the paper, N-PG-IGT earns more on the point mass than the "
     "plain policy gradient after 1,000 episodes, without a baseline and at the best of five step sizes.",
     refuted_by="a lower mean return.",
-    tolerance="None: the means are compared. This experiment was added after `point-mass` had shown no effect.",
+    tolerance="None: the means are compared. This experiment was added after `point-mass` had shown no effect. "
+    "Both grids were then divided by 4, since a best step size lay at the lower end.",
     method={"methods": ("n-pg-igt", "plain"), "hidden": (32, 32)},
     judge=lambda measured: [Check("mean return, above the plain method's", _lead(measured, np.mean), ">=", 0)],
     finding="",
