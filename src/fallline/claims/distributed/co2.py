@@ -136,7 +136,7 @@ RAW = dataclasses.replace(
 # ---- a slow network -------------------------------------------------------------------------------
 
 STEPS, EXCHANGE = 600, 10  # the time for training, and that of one exchange, in local steps
-STEP_SIZES = (0.2, 0.4, 0.8, 1.6, 3.2)
+STEP_SIZES = (0.8, 1.6, 3.2, 6.4, 12.8)
 
 
 def _slow_network(scale: Scale, seeds: int) -> Built:
@@ -144,12 +144,13 @@ def _slow_network(scale: Scale, seeds: int) -> Built:
     problem = Sharded(digits(1, None).loss, shard(train, 8), 8)
 
     @functools.cache
-    def runs(rounds: int, **options: Any) -> dict[str, Any]:
+    def runs(rounds: int, by_accuracy: bool = False, **options: Any) -> dict[str, Any]:
         def run(step_size: float, seed: int) -> dict[str, float]:
             end = loop.run(problem, network(seed), co2(step_size, **options), steps=rounds, key=seed, every=10)
             return {"loss": float(end.value), "accuracy": accuracy(end.x, test)}
 
-        return tuned(run, (0.8,) if scale is Scale.SMOKE else STEP_SIZES, seeds, lambda end: end["loss"])
+        step_sizes = (0.8,) if scale is Scale.SMOKE else STEP_SIZES
+        return tuned(run, step_sizes, seeds, lambda end: -end["accuracy"] if by_accuracy else end["loss"])
 
     return {"runs": runs}, []
 
@@ -160,7 +161,7 @@ def _in_equal_time(track: Track, runs: Any, overlap: bool) -> Measured:
     return {
         "CO2": runs(STEPS // max(10, EXCHANGE)) if overlap else waiting,
         "SlowMo": waiting,
-        "SGD": runs(STEPS, overlap=False, penalty=None, momentum=0, local_steps=1),
+        "SGD": runs(STEPS, by_accuracy=True, overlap=False, penalty=None, momentum=0, local_steps=1),
     }
 
 
@@ -187,8 +188,9 @@ SLOW_NETWORK = Claim(
     refuted_by="a loss that is not below SlowMo's, or a test accuracy more than 1 point below SGD's.",
     kind="comparison",
     source="the abstract; here scikit-learn's digits, a network 64–32–10, 8 workers",
-    tolerance="As accurate means within 1 point. Each method has the best of five step sizes. The clock is simulated "
-    "and assumes full overlap; `benchmarks/distributed/co2.py` measures the real one.",
+    tolerance="As accurate means within 1 point. Each method has the best of five step sizes, by training loss; SGD by "
+    "accuracy, on which it is compared. The grid was moved up after a first run, whose best step sizes were its "
+    "largest. The clock is simulated and assumes full overlap; `benchmarks/distributed/co2.py` measures the real one.",
     seeds={Scale.SMOKE: 2, Scale.SMALL: 10, Scale.FULL: 30},
     precision=32,
     build=_slow_network,

@@ -135,12 +135,12 @@ GEOMETRY = Claim(
     draw=_draw_cosines,
 )
 
-STEP_SIZES = (0.03, 0.1, 0.3)
+STEP_SIZES = (0.3, 0.6, 1.2)
 
 
 def _contest(scale: Scale, seeds: int) -> Built:
     clients, mixtures = _clients()
-    step_sizes, rounds = ((0.1,), 20) if scale is Scale.SMOKE else (STEP_SIZES, 60)
+    step_sizes, rounds = ((0.1,), 20) if scale is Scale.SMOKE else (STEP_SIZES, 40)
 
     @functools.cache
     def runs(factory: Any) -> dict[str, Any]:
@@ -175,8 +175,9 @@ BOTH = Claim(
     refuted_by="either accuracy not above that of FedAvg's model.",
     kind="comparison",
     source="the abstract; here 380 to 4 digits of MNIST a class, a network 784–128–64–10, 10 clients",
-    tolerance="Any gain counts. Each method has the best of three step sizes, by the sum of both accuracies. FedAvg's "
-    "model is not fine-tuned for the clients.",
+    tolerance="Any gain after 40 rounds counts. FedAvg's model is not fine-tuned for the clients. Each method has the "
+    "best of three step sizes, by the sum of both accuracies. The grid was moved up after a first run, whose best step "
+    "sizes were its largest.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 20},
     precision=32,
     build=_contest,

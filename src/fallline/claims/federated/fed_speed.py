@@ -125,7 +125,7 @@ ACCURACY = Claim(
     draw=lambda measured, axis: curves(axis, measured, xlabel="round", ylabel="test accuracy", ylim=(0.7, 1)),
 )
 
-STEP_SIZES = (0.03, 0.1, 0.3)
+STEP_SIZES = (0.3, 0.6, 1.2)
 
 
 def _late(curve: list[float]) -> float:
@@ -134,7 +134,7 @@ def _late(curve: list[float]) -> float:
 
 
 def _contest(scale: Scale, seeds: int) -> Built:
-    step_sizes, rounds = ((0.1,), 20) if scale is Scale.SMOKE else (STEP_SIZES, 60)
+    step_sizes, rounds = ((0.1,), 20) if scale is Scale.SMOKE else (STEP_SIZES, 40)
 
     @functools.cache
     def runs(factory: Any, **options: Any) -> dict[str, Any]:
@@ -166,10 +166,11 @@ WITH_ASCENT = Claim(
     name="with-ascent",
     statement="With its correction and its ascent step, 20 local steps and 50 clients who each have few classes, "
     "FedSpeed is more accurate than FedAvg after as many rounds.",
-    refuted_by="a test accuracy in rounds 40 to 60 that is not above FedAvg's.",
+    refuted_by="a test accuracy in the last third of 40 rounds that is not above FedAvg's.",
     kind="comparison",
     source="the abstract; here MNIST, a network 784–64–10, Dirichlet 0.1, 10 clients in a round, λ = 10, ρ = 0.1",
-    tolerance="Any gain counts. Each method has the best of three step sizes. A step of FedSpeed takes two gradients.",
+    tolerance="Any gain counts. A step of FedSpeed takes two gradients. Each method has the best of three step sizes. "
+    "The grid was moved up after a first run, whose best step sizes were its largest.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 20},
     precision=32,
     build=_contest,

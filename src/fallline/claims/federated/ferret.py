@@ -127,7 +127,7 @@ ERROR_LAW = Claim(
 
 # ---- against FedAvg -------------------------------------------------------------------------------
 
-STEP_SIZES = (0.1, 0.3, 1.0)
+STEP_SIZES = (0.5, 1.0, 2.0, 4.0)
 
 
 def _contest(scale: Scale, seeds: int) -> Built:
@@ -172,8 +172,8 @@ COMPETITIVE = Claim(
     refuted_by="a test accuracy more than 2 points below FedAvg's.",
     kind="comparison",
     source="the abstract; here scikit-learn's digits, a network 64–64–10 trained from scratch, 10 clients",
-    tolerance="Competitive accuracy means within 2 points. Each method has the best of three local step sizes, and its "
-    "default server step.",
+    tolerance="Competitive accuracy means within 2 points. Each method has its default server step and the best of "
+    "four local step sizes. The grid was moved up after a first run, whose best step sizes were its largest.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 20},
     precision=32,
     build=_contest,

@@ -20,7 +20,7 @@ from .handwriting import accuracy, losses, network, testing, training
 __all__ = ["CLAIMS"]
 
 TASKS = 5
-STEP_SIZES = (0.05, 0.1, 0.2)
+STEP_SIZES = (0.2, 0.4, 0.8)
 
 
 def _permuted(scale: Scale, seeds: int) -> Built:
