@@ -317,17 +317,41 @@ def changelog():
 def benchmark(name):
     """The recorded results of a benchmark, such as "solvers/nist", as tables with their command and hardware."""
     found = json.loads((ROOT / "benchmarks" / "results" / f"{name}.json").read_text("utf-8"))
-    for title, rows in found["tables"].items():
-        if title.startswith("profile:"):  # for developers
-            continue
-        first = next(iter(rows.values()))
-        columns = list(first) if isinstance(first, dict) else [""]
+    tables = {title: rows for title, rows in found["tables"].items() if rows and not title.startswith("profile:")}
+    for title, rows in merged(tables):
+        columns = list(dict.fromkeys(column for row in rows.values() for column in row))
         yield f"\n| {' | '.join([title, *columns])} |\n|{'---|' * (len(columns) + 1)}\n"
         for heading, row in rows.items():
-            cells = row.values() if isinstance(row, dict) else [row]
-            yield f"| {' | '.join([heading, *(f'{c:z.3g}' if isinstance(c, float) else str(c) for c in cells)])} |\n"
+            yield f"| {' | '.join(map(cell, [heading, *(row.get(column, '') for column in columns)]))} |\n"
     machine = found["hardware"]
     yield f"\nMeasured by `{found['command']}` on {machine['cores']} cores ({machine['processor']}).\n"
+
+
+def merged(tables):
+    """Each table as its title and its rows by columns. Consecutive lists of figures become the rows of one table where
+    more than half of the names of the shorter list are in the other."""
+    groups, names = [], set()
+    for title, rows in tables.items():
+        flat = set() if any(isinstance(row, dict) for row in rows.values()) else set(rows)
+        if 2 * len(flat & names) > min(len(flat), len(names)):
+            groups[-1][title] = rows
+        else:
+            groups.append({title: rows})
+        names = flat
+    for group in groups:
+        if len(group) > 1:
+            yield "", group
+        else:
+            [(title, rows)] = group.items()
+            yield title, {heading: row if isinstance(row, dict) else {"": row} for heading, row in rows.items()}
+
+
+def cell(value):
+    """A recorded value in a table: floats to three digits, and large numbers with separators."""
+    if isinstance(value, float):
+        rounded = float(f"{value:.3g}")
+        return f"{rounded:,.0f}" if 1e3 <= abs(rounded) < 1e9 else f"{value:z.3g}"
+    return f"{value:,}" if type(value) is int else str(value).replace("|", r"\|")
 
 
 def filled(text):

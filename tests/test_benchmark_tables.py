@@ -1,0 +1,52 @@
+"""The tables that the documentation draws from the results of the benchmarks."""
+
+import importlib.util
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parent.parent
+MEASURED = "\nMeasured by `python -m some` on 2 cores (Z80).\n"
+
+
+@pytest.fixture(scope="module")
+def pages():
+    spec = importlib.util.spec_from_file_location("pages", ROOT / "docs" / "pages.py")
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+@pytest.fixture
+def rendered(pages, tmp_path, monkeypatch):
+    def render(tables):
+        found = {"command": "python -m some", "hardware": {"cores": 2, "processor": "Z80"}, "tables": tables}
+        (tmp_path / "benchmarks" / "results").mkdir(parents=True)
+        (tmp_path / "benchmarks" / "results" / "some.json").write_text(json.dumps(found), "utf-8")
+        monkeypatch.setattr(pages, "ROOT", tmp_path)
+        return "".join(pages.benchmark("some"))
+
+    return render
+
+
+def test_lists_with_like_names_become_one_table_with_gaps(rendered):
+    tables = {"a": {"s": 1, "MB": 2}, "profile: a": {"dot": 9}, "b": {"s": 3, "loss": 4, "MB": 5}, "other": {"s/t": 6}}
+    merged = "\n|  | s | MB | loss |\n|---|---|---|---|\n| a | 1 | 2 |  |\n| b | 3 | 5 | 4 |\n"
+    assert rendered(tables) == merged + "\n| other |  |\n|---|---|\n| s/t | 6 |\n" + MEASURED
+
+
+def test_cells_stand_under_their_own_columns(rendered):
+    rows = {"a": {"x": 0.12345}, "b": {"y": "|z|", "x": 212345.6}, "c": {"x": 90267661, "y": True}}
+    table = "\n| t | x | y |\n|---|---|---|\n| a | 0.123 |  |\n| b | 212,000 | \\|z\\| |\n| c | 90,267,661 | True |\n"
+    assert rendered({"t": rows, "empty": {}}) == table + MEASURED
+
+
+def test_each_result_is_shown_once_and_its_command_exists(pages):
+    text = "".join(page.read_text("utf-8") for page in (ROOT / "docs").glob("*.md"))
+    names = re.findall(r"<!-- benchmark (\S+) -->", text)
+    assert names and len(names) == len(set(names))
+    for name in names:
+        assert (ROOT / "benchmarks" / f"{name}.py").exists()
+        assert f"`python -m benchmarks.{name.replace('/', '.')}`" in "".join(pages.benchmark(name))
