@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import functools
 from typing import Any
 
@@ -18,7 +17,7 @@ from .handwriting import accuracies, divided, network, testing
 
 __all__ = ["CLAIMS"]
 
-CLIENTS, ROUNDS, DEEP_ROUNDS = 20, 60, 16
+CLIENTS, ROUNDS, DEEP_ROUNDS = 20, 60, 12
 # The concentration of the split, the number of clients with wrong labels, and the share of these.
 SETTINGS = {"unlike": (0.05, 0, 0), "alike": (0.5, 0, 0), "wrong labels": (0.05, 20, 0.2), "bad clients": (0.3, 8, 0.8)}
 
@@ -105,11 +104,12 @@ WRONG_LABELS = _claim(
 )
 
 
-def _on_clean_data(track: Track, seeds: int, order: str, deep: bool = False) -> Measured:
-    run = functools.partial(_curves, deep=deep)
+def _on_clean_data(track: Track, seeds: int, order: str) -> Measured:
     orders = {"ordered": order, "plain": "vanilla"}
-    found = {f"{split}, {name}": run(split, seeds, orders[name]) for split in ("unlike", "alike") for name in orders}
-    return {**found, "unlike, hard first": run("unlike", seeds, "anti")}
+    found = {
+        f"{split}, {name}": _curves(split, seeds, orders[name]) for split in ("unlike", "alike") for name in orders
+    }
+    return {**found, "unlike, hard first": _curves("unlike", seeds, "anti")}
 
 
 def _matters_more(measured: Measured) -> Checks:
@@ -151,14 +151,21 @@ ORDER_OF_CLIENTS = _claim(
     effects=functools.partial(_over, "hard first"),
 )
 
-CONVOLUTIONAL = dataclasses.replace(
-    UNLIKE_CLIENTS,
+CONVOLUTIONAL = _claim(
     name="convolutional",
-    statement="It does so with a convolutional network and ten local epochs, as in the paper.",
-    source="the experiments; here two convolutions on digits of 14 × 14 pixels, 20 clients, 5 in a round, 16 rounds",
-    tolerance="Those of `unlike-clients`, after whose failure this experiment was added.",
-    method={"order": "curriculum", "deep": True},
-    finding="",
+    statement="With a convolutional network and ten local epochs, as in the paper, easy examples first is more "
+    "accurate than plain training on clean data of unlike clients.",
+    refuted_by="a gain below 1 point in the last quarter of the rounds.",
+    source="the experiments; here two convolutions on digits of 14 × 14 pixels, 20 clients, 5 in a round, 12 rounds",
+    tolerance="1 point is ten test images. This experiment was added after `unlike-clients` had failed.",
+    measure=lambda track, seeds, order: {
+        "ordered": _curves("unlike", seeds, order, deep=True),
+        "plain": _curves("unlike", seeds, "vanilla", deep=True),
+    },
+    control={"order": "vanilla"},
+    differs="no order",
+    judge=lambda measured: [Check("gain over plain training", _gain(measured, "ordered", "plain"), ">=", 0.01)],
+    effects=functools.partial(_over, "plain"),
 )
 
 CLAIMS = (WRONG_LABELS, UNLIKE_CLIENTS, ORDER_OF_CLIENTS, CONVOLUTIONAL)

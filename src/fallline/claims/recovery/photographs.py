@@ -43,7 +43,7 @@ def _blur(side: int) -> FromFunctions:
 def deblurring(side: int) -> Deblurring:
     """Squares of `side` pixels under a periodic Gaussian blur, with noise. Those to train on are also transposed."""
     rng, op = np.random.default_rng(shifted(0)), _blur(side)
-    both = np.float32([photograph(name) for name in ("china", "flower")])
+    both = np.array([photograph(name) for name in ("china", "flower")], np.float32)
 
     def squares(part: Any) -> Any:
         windows = np.lib.stride_tricks.sliding_window_view(part, (side, side), axis=(1, 2))

@@ -107,7 +107,7 @@ class RidgePotential(eqx.Module):
     is_dense: ClassVar[bool] = False
 
     def __init__(self, dimensions: int, kernel: int, noise: float, convexity: float):
-        cosines = scipy.fft.dct(np.eye(kernel), norm="ortho") * math.sqrt(kernel)  # entries of a size near 1, for Adam
+        cosines = np.asarray(scipy.fft.dct(np.eye(kernel), norm="ortho")) * math.sqrt(kernel)  # near 1, for Adam
         basis = functools.reduce(np.kron, [cosines] * dimensions)
         thresholds = np.full(len(basis), noise / math.sqrt(len(basis)) / 2)
         thresholds[0] /= 100  # the local mean is signal

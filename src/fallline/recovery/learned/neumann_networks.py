@@ -136,7 +136,9 @@ class RestorationLoss(EmpiricalRisk):
 
     def measure(self, x: PyTree) -> dict[str, Float[Array, ""]]:
         return {
-            "value": jnp.mean(self.losses(x, jax.tree.map(lambda a: a[: BATCH * self.batch_size // _BATCH], self.data)))
+            "value": jnp.mean(
+                self.losses(x, jax.tree.map(lambda a: a[: BATCH * (self.batch_size or _BATCH) // _BATCH], self.data))
+            )
         }
 
     def losses(self, x: PyTree, batch: Any) -> Float[Array, " n"]:
