@@ -72,6 +72,10 @@ class Optimizer(Solver):
         """The Optax transformation with the current numbers."""
         return self.factory(**self.numbers, **self.options)
 
+    def tuned(self, problem: Problem, x: PyTree) -> Solver:
+        tune = None if "learning_rate" in self.numbers | self.options else getattr(self.transformation(), "tuned", None)
+        return self if tune is None else tune(self, problem, x)
+
     def begin(self, x: PyTree) -> Any:
         """Optax's state at `x`."""
         update = self.transformation()

@@ -113,6 +113,10 @@ class Solver(eqx.Module):
     def check(self, problem: Problem, x: PyTree) -> None:
         """Raise `InputError`, before a run is compiled, where the method cannot work for this problem or `x`."""
 
+    def tuned(self, problem: Problem, x: PyTree) -> Solver:
+        """What `minimize` runs: the method with defaults that are measured on the host (`parts.tuning`)."""
+        return self
+
     def cause(self, problem: Problem, state: Any, *, key: Array | None) -> str:
         """Why the run diverged in the step after `state`, for the message; empty if the method cannot tell.
 
