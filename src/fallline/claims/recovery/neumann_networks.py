@@ -223,8 +223,10 @@ PHOTOGRAPH = Claim(
 
 
 def _pieces(scale: Scale, seeds: int) -> Built:
-    steps = {Scale.SMOKE: 30, Scale.SMALL: 200, Scale.FULL: 5000}[scale]
-    return {"task": photographs.deblurring(32), "steps": steps, "seeds": seeds}, []
+    steps = {Scale.SMOKE: 30, Scale.SMALL: 150, Scale.FULL: 5000}[scale]
+    task = photographs.deblurring(32)
+    fewer = task._replace(training=(task.training[0][::4], task.training[1][::4]))
+    return {"task": fewer, "steps": steps, "seeds": seeds}, []
 
 
 def _forms(track: Track, task: photographs.Deblurring, steps: int, seeds: int) -> Measured:
