@@ -137,12 +137,12 @@ def test_reports_go_to_a_folder_for_each_method(run, claims, folder):
 
 
 def test_committed_evidence_is_what_list_shows(run, claims, folder):
-    claims(claim())
+    claims(claim("convolutional"))
     assert "diffGrad (transformation): no evidence" in run("list").out
     assert run("claim", "diffgrad", "--commit", "--quiet") == (0, "", "")
     assert [path.name for path in (folder / "package/evidence").iterdir()] == ["diffgrad.json"]
     version = metadata.version("fallline")
-    assert f"diffGrad (transformation): headline not tested (version {version})\n" in run("list").out
+    assert f"diffGrad (transformation): reproduced (version {version})\n" in run("list").out
     claims(claim("faster", value=2.0))
     assert run("claim", "neuron-birth-death", "--commit", "--quiet").code == 6
     assert run("list", "--json").json["methods"]["neuron-birth-death"]["label"] == "not seen at this scale"

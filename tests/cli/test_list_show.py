@@ -125,6 +125,7 @@ def evidence(verdict, sources):
     claims = [
         ("synthetic", "reproduced", [check("F1", 1e-9, "<=", 1e-3, True)]),
         ("half-adam", "not reproduced", [check("share", 0.5, ">=", 0.9, False, [0.25, 0.75])]),
+        ("convolutional", "inconclusive", []),
         ("gone", "inconclusive", []),
     ]
     return {
@@ -167,7 +168,7 @@ def test_list_says_what_was_found_of_each_method(run, carried):
     now = module.source_hash("fallline.claims.descent.diffgrad")
     for verdict in ("reproduced", "not reproduced", "inconclusive"):
         carried("diffgrad", evidence(verdict, now))
-        assert "diffGrad (transformation): headline not tested (version 0.0.7)\n" in run("list").out
+        assert "diffGrad (transformation): inconclusive (version 0.0.7)\n" in run("list").out
     carried("diffgrad", evidence("reproduced", "0" * 16))
     out = run("list").out
     assert "stale" not in out and "  tool; largest run: " in out and "  demonstration; largest run: " in out
@@ -179,7 +180,7 @@ def test_list_says_what_was_found_of_each_method(run, carried):
 def test_show_says_what_was_found_of_each_claim(run, carried):
     carried("diffgrad", evidence("not reproduced", "0" * 16))
     out = run("show", "diffgrad").out
-    assert "\nresult         headline not tested (version 0.0.7)\npaper's scale  ResNet-50" in out
+    assert "\nresult         inconclusive (version 0.0.7)\npaper's scale  ResNet-50" in out
     told = out[out.index("\nclaims:") :]
     assert "\n  half-adam (regression), failed: " in told
     assert "\n  synthetic (secondary), reproduced: From x = −1, with learning rate 0.1" in told
@@ -202,6 +203,7 @@ def test_show_for_programs_holds_the_claims(run, carried):
     assert (found["verdict"], found["stale"]) == ("not reproduced", False)
     assert [(one["name"], one["verdict"]) for one in found["claims"]] == [
         ("synthetic", "reproduced"), ("half-adam", "not reproduced"), ("scale-dependence", "no evidence"),
+        ("convolutional", "inconclusive"),
     ]  # fmt: skip
     first = found["claims"][0]
     assert first["checks"] == [check("F1", 1e-9, "<=", 1e-3, True)]

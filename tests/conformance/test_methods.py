@@ -29,6 +29,7 @@ AT_SMOKE_SCALE = {
     "co2/slow-network": "reproduced",
     "deep-conjugate-direction/poisson": "not reproduced",
     "diff2/beats-dp-gd": "reproduced",
+    "diffgrad/convolutional": "not reproduced",
     "fed-curricula/order-of-clients": "not reproduced",
     "fed-loge/both-models": "not reproduced",
     "fed-speed/with-ascent": "reproduced",
@@ -41,6 +42,8 @@ AT_SMOKE_SCALE = {
     "phase-synchronization/global-maximum": "not reproduced",
     "random-init-phase-retrieval/stages": "reproduced",
     "robust-training/alike": "reproduced",
+    "sinkhorn-newton-sparse/images": "not reproduced",
+    "sparse-relu-regression/rate": "not reproduced",
     "subgm-robust-recovery/noise": "reproduced",
     "transformers-as-svm/several-tokens": "reproduced",
 }

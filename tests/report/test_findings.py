@@ -1,5 +1,6 @@
 """The report of claims: what the page says is what the evidence holds."""
 
+import dataclasses
 import json
 import re
 import xml.etree.ElementTree as ET
@@ -9,11 +10,11 @@ import pytest
 
 from fallline.claims.claim import Check, Claim, Scale, run
 from fallline.claims.evidence import evidence
-from fallline.claims.registry import catalog
+from fallline.claims.registry import Headline, catalog
 from fallline.report import findings
 from fallline.report.findings import check_in_words, figure_of, write_findings
 
-ROW = catalog()["diffgrad"]
+ROW = dataclasses.replace(catalog()["diffgrad"], headline=Headline())
 
 
 def claim(name, value, **options):

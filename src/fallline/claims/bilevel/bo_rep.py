@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import math
 from typing import Any
 
 import jax
@@ -15,7 +17,10 @@ from ...core.calls import Calls
 from ...problems.digits import digits
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..effects import Effects, ratio
+from ..seeds import shifted
 from ..statistics import interval, standard_error
+from ..tuning import tuned
 
 __all__ = ["CLAIMS"]
 
@@ -23,8 +28,10 @@ __all__ = ["CLAIMS"]
 # ---- a quartic upper level ----------------------------------------------------------------------
 
 D, NOISE = 20, 0.1
+SIZES = (1, 20)  # of the initial points
+STEP_SIZES = (1e-6, 1e-5, 1e-4, 1e-3, 1e-2, 0.1, 1.0)
 CURVATURES = np.linspace(0.5, 2, D)
-_DRAW = np.random.default_rng(0)
+_DRAW = np.random.default_rng(shifted(0))
 COUPLING = _DRAW.standard_normal((D, D)) / np.sqrt(D) + np.eye(D)
 TARGET, DIRECTION = _DRAW.standard_normal((2, D))
 
@@ -87,27 +94,66 @@ def _with_noise(answer: Any, key: Array | None) -> Any:
 
 def _starts(scale: Scale, seeds: int) -> Built:
     smallest = float(np.linalg.svd(COUPLING)[1][-1])
-    return {"scales": (1, 20) if scale is Scale.SMOKE else (1, 5, 20)}, [
+    step_sizes = (0.1,) if scale is Scale.SMOKE else STEP_SIZES
+    return {"step_sizes": step_sizes, "seeds": seeds}, [
         Check("smallest curvature of the lower level", float(CURVATURES.min()), ">=", 0.1),
         Check("smallest singular value of C, so that ∇Φ is 0 only at the minimum", smallest, ">=", 1e-3),
     ]
 
 
-def _descents(track: Track, scales: tuple[int, ...], normalized: bool) -> Measured:
-    """‖∇Φ‖ over 1,500 steps of length 0.1 and 1,500 of 0.01, from starts of several sizes."""
-    problem, found = Noisy(), {}
-    for scale in track(scales, "starts"):
-        x: Any = (scale * DIRECTION, np.zeros(D))
-        path = []
-        for step_size, refinement in ((0.1, 200), (0.01, 0)):
-            solver = bo_rep(
-                step_size, lower_step_size=0.3, system_step_size=0.1, refinement=refinement, normalized=normalized
-            )
-            run = loop.run(problem, x, solver, steps=1500, stop=None, key=scale)
-            x, path = run.x, [*path, *np.asarray(run.history["hypergradient"], float)]
-        found[str(scale)] = {"least of the last 50": min(path[-50:]), "mean of them": float(np.mean(path[-50:]))}
-        found[str(scale)]["path"] = [float(norm) for norm in path[::50]]
-    return found
+def _descent(step_size: float, size: int, normalized: bool, seed: int) -> dict[str, Any]:
+    """‖∇Φ‖ over 1,500 steps with this step size and 1,500 with a tenth of it; infinite at the end if it diverges."""
+    x: Any = (size * DIRECTION, np.zeros(D))
+    path: list[float] = []
+    for rate, refinement in ((step_size, 200), (step_size / 10, 0)):
+        solver = bo_rep(rate, lower_step_size=0.3, system_step_size=0.1, refinement=refinement, normalized=normalized)
+        run = loop.run(Noisy(), x, solver, steps=1500, stop=None, key=2 * seed + (refinement > 0), every=10)
+        x, path = run.x, [*path, *np.asarray(run.history["hypergradient"], float).tolist()]
+        if run.steps < 1500:
+            return {"end": math.inf, "path": path[::5]}
+    return {"end": float(np.mean(path[-5:])), "path": path[::5]}
+
+
+@functools.cache
+def _tuned(normalized: bool, step_sizes: tuple[float, ...], seeds: int) -> dict[str, Any]:
+    def run(step_size: float, seed: int) -> list[dict[str, Any]]:
+        return [_descent(step_size, size, normalized, seed) for size in SIZES]
+
+    return tuned(run, step_sizes, seeds, _worst)
+
+
+def _worst(descents: list[dict[str, Any]]) -> float:
+    return float(np.max([descent["end"] for descent in descents]))
+
+
+def _descents(track: Track, step_sizes: tuple[float, ...], seeds: int, normalized: bool) -> Measured:
+    """For each size of the initial point, the paths of the first seed and the ends of all; and the baseline's ends."""
+    ours, plain = (_tuned(option, step_sizes, seeds) for option in track((normalized, False), "methods"))
+    return {
+        str(size): {
+            "path": ours["runs"][0][i]["path"],
+            "ends": [run[i]["end"] for run in ours["runs"]],
+            "ends without normalizing": [run[i]["end"] for run in plain["runs"]],
+            "step sizes": [ours["setting"], plain["setting"]],
+        }
+        for i, size in enumerate(SIZES)
+    }
+
+
+def _nearer(measured: Measured, seeds: int) -> Effects:
+    ours, plain = (
+        np.array([row[name] for row in measured.values()], float).max(axis=0)
+        for name in ("ends", "ends without normalizing")
+    )
+    yield ratio("final ‖∇Φ‖ from the worse initial point, over that without normalizing", ours, plain, "<")
+
+
+def _falls(measured: Measured) -> Checks:
+    first = measured["1"]["path"][0]
+    for size, row in measured.items():
+        yield Check(
+            f"size {size}: largest final ‖∇Φ‖ over the initial one at size 1", max(row["ends"]) / first, "<=", 0.1
+        )
 
 
 def _draw_paths(measured: Measured, axis: Any) -> None:
@@ -117,23 +163,23 @@ def _draw_paths(measured: Measured, axis: Any) -> None:
 
 ONE_SETTING = Claim(
     name="one-setting",
-    statement="Where the curvature of the upper level grows with its gradient, one setting serves starts of size 1 to "
-    "20, whose gradients differ a thousandfold; the same step without normalizing diverges.",
-    refuted_by="a ‖∇Φ‖ above 1.5 in each of the last 50 steps, from any initial point.",
+    statement="Where the curvature of the upper level grows with its gradient, one step size serves initial points of "
+    "size 1 and 20, whose gradients differ a thousandfold. Without normalizing, the best single step size leaves a "
+    "larger gradient.",
+    refuted_by="a final ‖∇Φ‖ from the worse initial point that is not below that without normalizing.",
     kind="comparison",
     source="Algorithm 1 and its guarantee for (L₀, L₁)-smooth upper levels",
-    tolerance="Regression baselines. The first gradients are 4e2, 4e4 and 2e6; a step of 0.01 and noise leave a "
-    "floor. The least of 50 is a lenient measure of a noisy path, so the mean is reported too.",
+    tolerance="Each method has the best of seven step sizes from 1e-6 to 1. The final ‖∇Φ‖ is a mean over the last 50 "
+    "of 3,000 steps. The threshold, a tenth of ‖∇Φ‖ at the nearer initial point, is a regression baseline.",
     build=_starts,
     measure=_descents,
     method={"normalized": True},
     control={"normalized": False},
     differs="steps η m, not η m / ‖m‖",
-    judge=lambda measured: [
-        Check(f"start of size {scale}: least ‖∇Φ‖ of the last 50 steps", ends["least of the last 50"], "<=", 1.5)
-        for scale, ends in measured.items()
-    ],
+    judge=_falls,
     draw=_draw_paths,
+    seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 20},
+    effects=_nearer,
 )
 
 

@@ -1,12 +1,9 @@
-"""BSVRB: estimates that follow moving maps, more blocks a step, and fifty models that share one weighting.
-
-After a first run two things were changed, and no threshold. The moving maps had followed a random walk, which is now
-the control. The grid of step sizes of the speedup was widened, since it had no good one for 5 blocks.
-"""
+"""BSVRB: estimates that follow moving maps, more blocks a step, and fifty models that share one weighting."""
 
 from __future__ import annotations
 
 import functools
+import itertools
 from typing import Any
 
 import jax
@@ -18,12 +15,13 @@ from ...bilevel import BilevelBlocks, multi_block_bilevel
 from ...bilevel.recursive_momentum import msvr, msvr_gamma
 from ...core import loop
 from ...core.calls import Calls
-from ...core.sweep import sweep
 from ...problems.digits import digits
 from ..claim import Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..effects import Effects, ratio
 from ..seeds import shifted
 from ..statistics import geometric_mean
+from ..tuning import tuned
 
 __all__ = ["CLAIMS"]
 
@@ -135,30 +133,37 @@ def _coupled(x: Array, y: Array, batch: Any) -> Float[Array, ""]:
     return 0.5 * jnp.sum(curvatures * y**2) - y @ (coupling @ x + noise)
 
 
+SETTINGS = tuple(itertools.product((0.01, 0.03, 0.1, 0.3), (0.1, 0.5)))  # step sizes and weights
+
+
 @functools.cache
-def _gradient(blocks: int) -> float:
-    """The mean ‖∇F‖ of the last 200 of 1,200 steps with the best of 8 settings."""
-    solvers = [
-        multi_block_bilevel(step_size, blocks=blocks, weight=weight)
-        for step_size in (0.01, 0.03, 0.1, 0.3)
-        for weight in (0.1, 0.5)
-    ]
-    x0 = np.ones(10), np.zeros((50, 5))
-    runs = sweep(Quadratic(), x0, solvers, steps=1200, stop=None, keys=[shifted(0)], every=1)
-    ends = np.mean(np.asarray(runs.history["hypergradient"])[:, 0, -200:], axis=-1)
-    return float(np.min(np.where(np.isfinite(ends), ends, np.inf)))
+def _gradient(blocks: int, seeds: int) -> list[float]:
+    """For each seed the mean ‖∇F‖ in the last 200 of 1,200 steps, with the best of 8 settings."""
+    problem, x0 = Quadratic(), (np.ones(10), np.zeros((50, 5)))
+
+    def end(setting: tuple[float, float], seed: int) -> float:
+        solver = multi_block_bilevel(setting[0], blocks=blocks, weight=setting[1])
+        run = loop.run(problem, x0, solver, steps=1200, stop=None, key=seed, every=10)
+        return float(np.mean(run.history["hypergradient"][-20:]))
+
+    return tuned(end, SETTINGS, seeds, float)["runs"]
 
 
-def _gradients(track: Track, numbers: tuple[int, ...], same: bool) -> Measured:
+def _gradients(track: Track, numbers: tuple[int, ...], seeds: int, same: bool) -> Measured:
     """‖∇F‖ for each number of blocks; or each time for the first one."""
-    return {str(blocks): _gradient(numbers[0] if same else blocks) for blocks in track(numbers, "numbers of blocks")}
+    return {str(n): _gradient(numbers[0] if same else n, seeds) for n in track(numbers, "numbers of blocks")}
 
 
 def _falls(measured: Measured) -> Checks:
-    ends = list(measured.items())
+    ends = [(blocks, geometric_mean(values)) for blocks, values in measured.items()]
     yield Check(f"‖∇F‖ with {ends[-1][0]} blocks over that with 5", ends[-1][1] / ends[0][1], "<=", 0.5)
-    for (fewer, before), (more, after) in zip(ends, ends[1:], strict=False):
+    for (fewer, before), (more, after) in itertools.pairwise(ends):
         yield Check(f"with {more} over that with {fewer}", after / before, "<=", 0.999)
+
+
+def _speeds_up(measured: Measured, seeds: int) -> Effects:
+    for fewer, more in itertools.pairwise(measured):
+        yield ratio(f"‖∇F‖ with {more} blocks over that with {fewer}", measured[more], measured[fewer], "<")
 
 
 SPEEDUP = Claim(
@@ -167,13 +172,15 @@ SPEEDUP = Claim(
     refuted_by="‖∇F‖ with 50 blocks above half of that with 5, or that with 25 not in between.",
     kind="comparison",
     source="Theorems 1 and 2: parallel speedup in the number of blocks",
-    tolerance="Regression baselines.",
-    build=lambda scale, seeds: ({"numbers": (5, 50) if scale is Scale.SMOKE else (5, 25, 50)}, []),
+    tolerance="Regression baselines. Each number of blocks has the best of 8 settings.",
+    build=lambda scale, seeds: ({"numbers": (5, 50) if scale is Scale.SMOKE else (5, 25, 50), "seeds": seeds}, []),
     measure=_gradients,
     method={"same": False},
     control={"same": True},
     differs="5 blocks in every run",
     judge=_falls,
+    seeds={Scale.SMOKE: 2, Scale.SMALL: 8, Scale.FULL: 30},
+    effects=_speeds_up,
 )
 
 

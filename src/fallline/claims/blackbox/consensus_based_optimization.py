@@ -21,6 +21,8 @@ from ...core import loop
 from ...core.solver import Solver
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..effects import Effects, difference_of_rates
+from ..seeds import shifted
 from ..statistics import binomial_interval
 
 __all__ = ["CLAIMS"]
@@ -35,7 +37,7 @@ def _ends(fn: Callable[[Array], Array], solver: Solver, start: Array, keys: Arra
 
 
 def _keys(runs: int) -> Array:
-    return jax.vmap(jax.random.key)(jnp.arange(runs))
+    return jax.vmap(jax.random.key)(shifted(jnp.arange(runs)))
 
 
 def _share(name: str, hits: Any, relation: str, threshold: float) -> Check:
@@ -109,6 +111,12 @@ def _reach_the_minimum(measured: Measured) -> Checks:
     yield _share("the same of annealed Langevin dynamics", shaken, "<=", 0.8)
 
 
+def _more_often(measured: Measured, seeds: int) -> Effects:
+    near = (np.asarray(measured[name], float) < 0.25 for name in ("distance", "distance, Langevin"))
+    ours, theirs = ((int(hits.sum()), len(hits)) for hits in near)
+    yield difference_of_rates("fraction of runs that reach the global minimum, less Langevin's", ours, theirs, ">")
+
+
 def _hop_to_the_minimum(measured: Measured) -> Checks:
     distance = np.asarray(measured["distance"])
     yield _share("runs that end within 0.25 of the global minimum", distance < 0.25, ">=", 0.6)
@@ -122,7 +130,8 @@ CANYON = Claim(
     refuted_by="fewer than 95% of the runs within 0.25 of the global minimum, or over 80% of those of Langevin.",
     kind="comparison",
     source="the figures on the two-dimensional canyon, with the settings of the authors' code",
-    tolerance="Regression baselines. 95% Clopper–Pearson intervals.",
+    tolerance="Regression baselines, with 95% Clopper–Pearson intervals. Both methods have the settings of the "
+    "authors' code.",
     seeds={Scale.SMOKE: 150, Scale.SMALL: 400, Scale.FULL: 2000},
     build=_canyon,
     measure=_distances,
@@ -134,6 +143,7 @@ CANYON = Claim(
     judge=_reach_the_minimum,
     precision=32,
     draw=_draw_distances,
+    effects=_more_often,
 )
 
 HOPPING = Claim(

@@ -186,7 +186,7 @@ TEST_PROBLEMS = Claim(
     "one.",
     refuted_by="over one run in nineteen that ends elsewhere or takes three steps more or less; a second step on a "
     "linear-quadratic problem.",
-    kind="comparison",
+    kind="invariance",
     source="the experiments on CUTEst problems",
     tolerance="Regression baselines. One miss in 19 problems is allowed. Values agree to 1e-4, the tolerance of the "
     "run. An exact Newton step solves a linear-quadratic problem, so one is the least.",
@@ -255,7 +255,7 @@ REGRESSION = Claim(
     statement="Logistic regression on real data, under ten random linear equality constraints and ‖x‖ = 1, is solved "
     "from random rows of the Newton systems as by exact ones.",
     refuted_by="a seed that one of them does not solve, or losses that differ by more than 0.001.",
-    kind="comparison",
+    kind="invariance",
     source="the experiments on constrained logistic regression",
     tolerance="0.001 allows for the tolerance 1e-4 of the run times multipliers of order one.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 4, Scale.FULL: 10},

@@ -274,7 +274,7 @@ def _tops(x: Weights, data: Any, rows: Array, weights: Array, starts: Array) -> 
 def _inflation(track: Track, x: Weights, batches: int, isotropic: bool) -> Measured:
     """The largest eigenvalue by batch size: of batches, or of all data and isotropic noise; and what two rules say."""
     data = _data()
-    noise = noise_variance(_row_losses, x, data, probes=4)
+    noise = noise_variance(_row_losses, x, data, probes=4, key=shifted(0))
     total = len(data[1])
     full = _dense(x, data) if isotropic else np.zeros(0)
     tops = []

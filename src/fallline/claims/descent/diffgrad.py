@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from typing import Any
 
 import jax
@@ -15,10 +16,13 @@ from ...core.optimizer import optimizer
 from ...core.problem import FiniteSum, Objective
 from ...descent.diffgrad import diffgrad
 from ...problems.digits import digits
-from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
-from ..drawing import COLORS
+from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track, on_average
+from ..conv_network import tested, trained
+from ..drawing import COLORS, curves
+from ..effects import Effects, difference
 from ..network import losses, start
 from ..statistics import geometric_mean
+from ..tuning import tuned
 
 __all__ = ["CLAIMS"]
 
@@ -187,4 +191,51 @@ SCALE_DEPENDENCE = Claim(
     judge=_depend_on_the_scale,
 )
 
-CLAIMS = (SYNTHETIC, HALF_ADAM, SCALE_DEPENDENCE)
+# ---- a convolutional network --------------------------------------------------------------------
+
+RATES = (0.003, 0.01, 0.03, 0.1)
+
+
+def _contest(scale: Scale, seeds: int) -> Built:
+    rates, epochs = ((0.01,), 5) if scale is Scale.SMOKE else (RATES, 15)
+
+    @functools.cache
+    def runs(update: Any) -> dict[str, Any]:
+        def accuracy(rate: float, seed: int) -> float:
+            return tested(trained(update, rate, epochs, seed))[1]
+
+        return tuned(accuracy, rates, seeds, lambda accuracy: -accuracy)
+
+    return {"runs": runs}, []
+
+
+def _more_accurate(measured: Measured, seeds: int) -> Effects:
+    yield difference("test accuracy less Adam's", measured["diffGrad"]["runs"], measured["Adam"]["runs"], ">")
+
+
+def _draw_accuracies(measured: Measured, axis: Any) -> None:
+    lines = {f"{name}, learning rate {one['setting']:g}": one["runs"] for name, one in measured.items()}
+    curves(axis, lines, style="o", xlabel="seed", ylabel="test accuracy")
+
+
+CONVOLUTIONAL = Claim(
+    name="convolutional",
+    statement="diffGrad trains a convolutional network to a higher test accuracy than Adam.",
+    refuted_by="an accuracy after 15 epochs that is not above Adam's.",
+    kind="comparison",
+    source="the abstract; here two convolutional layers on digits of 8 × 8 pixels",
+    tolerance="Any gain counts. Each method has the best of four learning rates.",
+    seeds={Scale.SMOKE: 2, Scale.SMALL: 10, Scale.FULL: 40},
+    precision=32,
+    build=_contest,
+    measure=lambda track, runs, update: {"diffGrad": runs(update), "Adam": runs(optax.adam)},
+    method={"update": diffgrad},
+    control={"update": optax.adam},
+    differs="friction ≡ 1, which is Adam",
+    judge=on_average(_more_accurate),
+    draw=_draw_accuracies,
+    effects=_more_accurate,
+)
+
+
+CLAIMS = (SYNTHETIC, HALF_ADAM, SCALE_DEPENDENCE, CONVOLUTIONAL)

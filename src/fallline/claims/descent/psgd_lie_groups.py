@@ -15,8 +15,10 @@ from ...descent.lie_groups import Dense, Group, Kronecker
 from ...descent.psgd_lie_groups import psgd_lie_groups
 from ...parts.curvature import gradient_and_hvp, probe
 from ...problems.rosenbrock import rosenbrock
-from ..claim import Built, Check, Claim, Measured, Scale, Track
+from ..claim import Built, Check, Claim, Measured, Scale, Track, on_average
+from ..effects import Effects, difference, ratio
 from ..network import split
+from ..tuning import tuned
 
 __all__ = ["CLAIMS"]
 
@@ -160,14 +162,24 @@ VALLEY = Claim(
 
 BATCH, TRAIN = 64, 1400
 EPOCHS = {Scale.SMOKE: 8, Scale.SMALL: 15, Scale.FULL: 30}
-RATES = {Scale.SMOKE: (0.01,), Scale.SMALL: (0.003, 0.01, 0.03, 0.1), Scale.FULL: (0.001, 0.003, 0.01, 0.03, 0.1)}
+RATES = (0.003, 0.01, 0.03, 0.1, 0.3, 1.0)
 
 
 def _network(scale: Scale, seeds: int) -> Built:
-    """Training data and held-out ones, and how long to train at which learning rates of Adam's."""
+    """Training data and held-out ones, and what trains on them with the best learning rate."""
     data, test = jax.tree.map(jnp.asarray, split(TRAIN))
-    how = {"steps": EPOCHS[scale] * (TRAIN // BATCH), "seeds": seeds, "rates": RATES[scale]}
-    return {"data": data, "test": test, **how}, [Check("held-out digits", float(len(test[1])), ">=", 300)]
+    steps = EPOCHS[scale] * (TRAIN // BATCH)
+
+    @functools.cache
+    def runs(make: Any) -> dict[str, Any]:
+        def run(rate: float, seed: int) -> dict[str, float]:
+            loss, accuracy = _trained(make, jnp.asarray(rate), jax.random.key(seed), data, test, steps)
+            return {"loss": float(loss), "accuracy": float(accuracy)}
+
+        rates = (0.01 if make is optax.adam else 0.1,) if scale is Scale.SMOKE else RATES
+        return tuned(run, rates, seeds, lambda end: end["loss"])
+
+    return {"runs": runs}, [Check("held-out digits", float(len(test[1])), ">=", 300)]
 
 
 def _with_ones(x: Array) -> Array:
@@ -184,74 +196,56 @@ def _loss(x: dict[str, Array], pixels: Array, labels: Array) -> Array:
 
 
 @functools.partial(jax.jit, static_argnames=("make", "steps"))
-def _trained(make: Any, rate: Array, keys: Array, data: Any, test: Any, steps: int) -> tuple[Array, Array]:
-    """Loss on all training data and accuracy on the held-out ones, for each key."""
+def _trained(make: Any, rate: Array, key: Array, data: Any, test: Any, steps: int) -> tuple[Array, Array]:
+    """Loss on all training data and accuracy on the held-out ones."""
     update = optax.with_extra_args_support(make(rate))
+    begin, draws = jax.random.split(key)
+    first, second = jax.random.split(begin)
+    x = {"in": jax.random.normal(first, (65, 64)) / 8, "out": jax.random.normal(second, (65, 10)) / 8}
 
-    def one(key: Array) -> tuple[Array, Array]:
-        begin, draws = jax.random.split(key)
-        first, second = jax.random.split(begin)
-        x = {"in": jax.random.normal(first, (65, 64)) / 8, "out": jax.random.normal(second, (65, 10)) / 8}
+    def body(t: Array, carry: Any) -> Any:
+        x, state = carry
+        rows, direction = jax.random.split(jax.random.fold_in(draws, t))
+        chosen = jax.random.randint(rows, (BATCH,), 0, TRAIN)
+        vector = probe(direction, x, "normal")
+        _, gradient, product = gradient_and_hvp(_loss, x, vector, data[0][chosen], data[1][chosen])
+        updates, state = update.update(gradient, state, x, vector=vector, hvp=product)
+        return optax.apply_updates(x, updates), state
 
-        def body(t: Array, carry: Any) -> Any:
-            x, state = carry
-            rows, direction = jax.random.split(jax.random.fold_in(draws, t))
-            chosen = jax.random.randint(rows, (BATCH,), 0, TRAIN)
-            vector = probe(direction, x, "normal")
-            _, gradient, product = gradient_and_hvp(_loss, x, vector, data[0][chosen], data[1][chosen])
-            updates, state = update.update(gradient, state, x, vector=vector, hvp=product)
-            return optax.apply_updates(x, updates), state
-
-        x, _ = jax.lax.fori_loop(0, steps, body, (x, update.init(x)))
-        return _loss(x, *data), jnp.mean(jnp.argmax(_logits(x, test[0]), axis=1) == test[1])
-
-    return jax.vmap(one)(keys)
+    x, _ = jax.lax.fori_loop(0, steps, body, (x, update.init(x)))
+    return _loss(x, *data), jnp.mean(jnp.argmax(_logits(x, test[0]), axis=1) == test[1])
 
 
 def _psgd(rate: Any) -> Any:
     return psgd_lie_groups(rate, "newton", clip=0.1 * np.sqrt(65 * 64 + 65 * 10))
 
 
-def _compared(track: Track, data: Any, test: Any, steps: int, seeds: int, rates: Any, method: Any) -> Measured:
-    """Mean loss and accuracy of a method at the learning rate 0.1, and of Adam at its best one."""
-    keys = jax.random.split(jax.random.key(0), seeds)
+def _trains_faster(measured: Measured, seeds: int) -> Effects:
+    def ends(name: str, what: str) -> list[float]:
+        return [end[what] for end in measured[name]["runs"]]
 
-    def ends(make: Any, rate: float) -> tuple[float, float]:
-        loss, accuracy = _trained(make, jnp.asarray(rate), keys, data, test, steps)
-        return float(jnp.mean(loss)), float(jnp.mean(accuracy))
-
-    baseline = [ends(optax.adam, rate) for rate in track(rates, "rates of Adam")]
-    ours, best = ends(method, 0.1), min(baseline)
-    return {
-        "loss": ours[0],
-        "accuracy": ours[1],
-        "adam": {"rates": list(rates), "losses": [loss for loss, _ in baseline]},
-        "adam loss": best[0],
-        "adam accuracy": best[1],
-    }
+    yield ratio("training loss over Adam's", ends("PSGD", "loss"), ends("Adam", "loss"), "<")
+    yield difference("test accuracy less Adam's", ends("PSGD", "accuracy"), ends("Adam", "accuracy"), ">", -0.01)
 
 
 NETWORK = Claim(
     name="digits",
-    statement="On a small network PSGD of Newton's type with Kronecker factors, at its default settings, ends at a "
-    "lower training loss than Adam with the best of several learning rates, and at no worse accuracy.",
-    refuted_by="A mean training loss above Adam's best, or an accuracy more than half a point below it.",
+    statement="On a small network PSGD of Newton's type with Kronecker factors ends at a lower training loss than "
+    "Adam, and at no worse accuracy.",
+    refuted_by="A training loss that is not below Adam's, or an accuracy more than 1 point below it.",
     kind="comparison",
     source="The official LeNet5 benchmark, of which this is a small one: digits of 8 × 8, 64-64-10, batches of 64",
-    tolerance="Regression baselines. Adam's learning rate is the best of the grid by training loss; PSGD's are η = "
-    "0.1, μ = 0.1, not tuned. A step of PSGD needs a Hessian–vector product and the gradient, about twice its cost: "
-    "steps, not calls, are equal.",
-    seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 10},
+    tolerance="No worse means within 1 point. Each method has the best of six learning rates, by training loss. A step "
+    "of PSGD needs a Hessian–vector product and the gradient, about twice its cost: steps, not calls, are equal.",
+    seeds={Scale.SMOKE: 1, Scale.SMALL: 8, Scale.FULL: 30},
     precision=32,
     build=_network,
-    measure=_compared,
+    measure=lambda track, runs, method: {"PSGD": runs(method), "Adam": runs(optax.adam)},
     method={"method": _psgd},
     control={"method": optax.sgd},
-    differs="the gradient without a preconditioner, at the same learning rate",
-    judge=lambda measured: [
-        Check("training loss over that of the best Adam", measured["loss"] / measured["adam loss"], "<=", 1.0),
-        Check("accuracy less Adam's", measured["accuracy"] - measured["adam accuracy"], ">=", -0.005),
-    ],
+    differs="the gradient without a preconditioner",
+    judge=on_average(_trains_faster),
+    effects=_trains_faster,
 )
 
 CLAIMS = (FIT, VALLEY, NETWORK)

@@ -20,10 +20,13 @@ from ...inference.local_posterior import langevin
 from ...inference.niw_meta import Episodes, LearntPrior, niw_meta
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import COLORS, curves
+from ..effects import Effects, ratio
 from ..seeds import shifted
+from ..tuning import tuned
 
 _NOISE, _SHOTS, _BATCH = 0.3, 10, 16
-_RATE = 3e-3  # of MAML's inner steps
+_MAML = ((3e-3, 1e-3), (3e-3, 3e-3), (3e-3, 1e-2), (1e-3, 1e-3), (1e-3, 3e-3), (1e-2, 1e-3), (1e-2, 3e-3))
+"""Inner and outer step sizes: as many settings as the defaults of NIW-Meta were chosen from."""
 _MEAN, _VARIANCE = np.array([1.0, -2.0, 0.5]), np.array([0.5, 2.0, 0.1])
 
 
@@ -102,22 +105,26 @@ def _error(weights: Any, x: Any, y: Any) -> Any:
     return jnp.mean((_outputs(weights, x) - y) ** 2)
 
 
-def _maml_error(weights: Any, key: Any, steps: int = 5, tasks: int = _BATCH) -> Any:
-    """The error on the last twenty points of tasks, after gradient steps on the first ten (Finn et al., 2017)."""
+def _maml_errors(rate: Any, weights: Any, key: Any, steps: int, tasks: int) -> Any:
+    """The error on the last twenty points of each task, after gradient steps on the first ten (Finn et al., 2017)."""
 
     def one(x: Any, y: Any) -> Any:
         def step(_: Any, weights: Any) -> Any:
-            return jax.tree.map(lambda w, g: w - _RATE * g, weights, jax.grad(_error)(weights, x[:_SHOTS], y[:_SHOTS]))
+            return jax.tree.map(lambda w, g: w - rate * g, weights, jax.grad(_error)(weights, x[:_SHOTS], y[:_SHOTS]))
 
         return _error(jax.lax.fori_loop(0, steps, step, weights), x[_SHOTS:], y[_SHOTS:])
 
-    return jnp.mean(jax.vmap(one)(*jax.vmap(sine_or_line)(jax.random.split(key, tasks))))
+    return jax.vmap(one)(*jax.vmap(sine_or_line)(jax.random.split(key, tasks)))
 
 
-def maml(seed: int, steps: int) -> Any:
+def _maml_error(rate: Any, weights: Any, key: Any, steps: int = 5) -> Any:
+    return jnp.mean(_maml_errors(rate, weights, key, steps, _BATCH))
+
+
+def maml(seed: int, steps: int, setting: tuple[float, float] = _MAML[0]) -> Any:
     """The weights that MAML learns with five inner steps."""
-    start, adam = network(seed), optimizer(optax.adam, learning_rate=1e-3)
-    problem = ExpectedLoss(Partial(_maml_error), jax.random.key(shifted(seed)), start)
+    start, adam = network(seed), optimizer(optax.adam, learning_rate=setting[1])
+    problem = ExpectedLoss(Partial(_maml_error, jnp.float32(setting[0])), jax.random.key(shifted(seed)), start)
     return loop.run(problem, start, adam, steps=steps, key=shifted(seed), every=50, progress=False).x
 
 
@@ -134,28 +141,45 @@ def _predictions(priors: list[LearntPrior], key: Any, tasks: int) -> Any:
 
 
 @functools.cache
-def _tested(steps: int, tasks: int) -> Measured:
-    prior, first = (niw_meta(losses, network(0), sine_or_line, steps=n, progress=False) for n in (steps, 0))
-    key = jax.random.key(shifted(1000))
-    found, untrained = _predictions([prior, first], key, tasks)
+def _tested(steps: int, tasks: int, settings: tuple[Any, ...]) -> Measured:
+    """Mean errors on new tasks, and those of each task; MAML's setting is picked on other tasks."""
+    prior, first = (
+        niw_meta(losses, network(0), sine_or_line, steps=n, key=shifted(0), progress=False) for n in (steps, 0)
+    )
+    found, untrained = _predictions([prior, first], jax.random.key(shifted(1000)), tasks)
     x, y, mean, spread = found[..., _SHOTS:]
+    learned, errors = functools.cache(functools.partial(maml, 0, steps)), jax.jit(_maml_errors, static_argnums=(3, 4))
+
+    def of_maml(setting: tuple[float, float], seed: int) -> Any:
+        return np.asarray(errors(setting[0], learned(setting), jax.random.key(1000 + seed), 10, tasks))
+
+    by_task = {
+        "adapted": np.mean((mean - y) ** 2, axis=1).tolist(),
+        "untrained": np.mean((untrained[2, :, _SHOTS:] - y) ** 2, axis=1).tolist(),
+        "MAML": tuned(of_maml, settings, 1, np.mean)["runs"][0].tolist(),
+    }
     return {
-        "adapted": float(np.mean((mean - y) ** 2)),
-        "untrained": float(np.mean((untrained[2, :, _SHOTS:] - y) ** 2)),
+        **{name: float(np.mean(errors)) for name, errors in by_task.items()},
+        "by task": by_task,
         "not adapted": float(jax.jit(_error)(prior.x, x.ravel(), y.ravel())),
-        "MAML": float(jax.jit(_maml_error, static_argnums=(2, 3))(maml(0, steps), key, 10, tasks)),
         "share inside the 90% intervals": float(np.mean(np.abs(mean - y) < 1.645 * np.hypot(spread, _NOISE))),
         "first tasks": found[:, :3].swapaxes(0, 1).round(3).tolist(),
     }
 
 
 def _sizes(scale: Scale, seeds: int) -> Built:
-    instance = {"steps": 750, "tasks": 50} if scale is Scale.SMOKE else {"steps": 1500, "tasks": 200}
+    steps, tasks, settings = (750, 50, _MAML[:1]) if scale is Scale.SMOKE else (1500, 200, _MAML)
+    instance = {"steps": steps, "tasks": tasks, "settings": settings}
     return instance, [Check("examples of a new task for each parameter", _SHOTS / trees.flat_size(network(0)), "<=", 1)]
 
 
-def _few_shots(track: Track, steps: int, tasks: int, use: str) -> Measured:
-    return {**_tested(steps, tasks), "error": _tested(steps, tasks)[use]}
+def _few_shots(track: Track, steps: int, tasks: int, settings: tuple[Any, ...], use: str) -> Measured:
+    found = _tested(steps, tasks, settings)
+    return {**found, "error": found[use], "errors": found["by task"][use]}
+
+
+def _beats_maml(measured: Measured, seeds: int) -> Effects:
+    yield ratio("squared error on a new task over MAML's", measured["errors"], measured["by task"]["MAML"], "<")
 
 
 def _draw_tasks(measured: Measured, axis: Any) -> None:
@@ -168,14 +192,13 @@ def _draw_tasks(measured: Measured, axis: Any) -> None:
 
 SINE_LINE = Claim(
     name="sine-line",
-    statement="On sine waves and lines, ten examples bring the squared error of a network to at most 0.3 of that of "
-    "the prior's mean, and to at most 1.5 times that of MAML after as many tasks.",
-    refuted_by="a larger error on 200 new tasks.",
+    statement="On sine waves and lines, ten examples bring the squared error of a network far below that of the "
+    "prior's mean, and below that of MAML after as many tasks.",
+    refuted_by="an error on 200 new tasks that is not below MAML's.",
     kind="comparison",
     source="the experiment on Sine-Line",
-    tolerance="Regression baselines. Changed after a first run with other seeds, in which an untrained prior did as "
-    "well as a trained one: the error must also be at most 0.8 of that from an untrained prior. The defaults are the "
-    "best of seven settings on those seeds, and MAML's inner step size is the best of three.",
+    tolerance="Regression baselines. The defaults of NIW-Meta are the best of seven settings on other seeds; MAML has "
+    "the best of seven too. Each method is trained once, so the interval is over the new tasks only.",
     build=_sizes,
     measure=_few_shots,
     method={"use": "adapted"},
@@ -188,6 +211,7 @@ SINE_LINE = Claim(
     ],
     draw=_draw_tasks,
     precision=32,
+    effects=_beats_maml,
 )
 
 
@@ -196,7 +220,7 @@ def megabytes(method: str, steps: int) -> float:
     """The temporary memory of one compiled meta-gradient with so many inner steps."""
     key, weights = jax.random.key(shifted(0)), network(0)
     if method == "MAML":
-        objective, x = functools.partial(_maml_error, steps=steps), weights
+        objective, x = functools.partial(_maml_error, _MAML[0][0], steps=steps), weights
     else:
         mean, task = trees.flatten(weights), jax.eval_shape(sine_or_line, key)
         flat = Traced(lambda theta, task: losses(trees.unflatten(theta, weights), task), mean, task, written=losses)

@@ -169,7 +169,7 @@ NOISY_CONE = Claim(
     statement="On the noisy cone, 5,000 steps of SGD reach the paper's bounds: ELBO −8.08 and IWELBO −7.67 with a "
     "normal guide; HVI −9.75, IWHVI −8.18 and DIWHVI −7.30 with a guide that has a hidden angle.",
     refuted_by="a bound that is further from the paper's than its tolerance.",
-    kind="comparison",
+    kind="exact recovery",
     source="Table 4, as the paper's artifact prints it",
     tolerance="The paper's figures, with our margins of 0.05, and 0.15 for the two noisier bounds with five particles.",
     build=_rows,

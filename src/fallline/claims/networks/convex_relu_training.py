@@ -18,6 +18,7 @@ from ...networks.convex_relu_training import convex_relu
 from ...networks.global_gap import global_gap
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..effects import Effects, difference
 from ..seeds import shifted
 
 __all__ = ["CLAIMS"]
@@ -71,8 +72,8 @@ def _few_examples(scale: Scale, seeds: int) -> Built:
 def _gaps(track: Track, x: Any, y: Any, starts: int, options: Any) -> Measured:
     """How far the value is above what is proved, after more and more steps, and what Adam reaches."""
     steps = [50, 100, 200, 500, 1000, 5000]
-    found = [convex_relu(x, y, _without_biases(2), steps=n, **options) for n in track(steps, "runs")]
-    gaps = [global_gap(one.model, x, y).gap for one in found]
+    found = [convex_relu(x, y, _without_biases(2), steps=n, key=shifted(0), **options) for n in track(steps, "runs")]
+    gaps = [global_gap(one.model, x, y, key=shifted(0)).gap for one in found]
     adam = {f"Adam, {width} units": _best_of_adam(width, starts) for width in (4, 50)}
     return {"steps": steps, "gap": gaps, "value": found[-1].value, **adam}
 
@@ -111,25 +112,36 @@ OPTIMUM = Claim(
 
 
 def _tumors(scale: Scale, seeds: int) -> Built:
-    """398 examples of the Wisconsin data to train on, 171 to test; the columns have mean 0 and variance 1."""
-    x, y = load_breast_cancer(return_X_y=True)
-    order = np.random.default_rng(shifted(0)).permutation(len(y))
-    x, y = np.asarray(x)[order], 2.0 * y[order] - 1
-    x = (x - x[:398].mean(0)) / x[:398].std(0)
-    return {"x": x, "y": y, "shuffled": False}, [Check("training examples", 398, "<=", len(y) - 100)]
+    """Splits of the Wisconsin data into 398 examples to train on and 171 to test, with standardized columns."""
+    table, target = load_breast_cancer(return_X_y=True)
+    splits = []
+    for seed in range(seeds):
+        order = np.random.default_rng(shifted(seed)).permutation(len(target))
+        x = np.asarray(table)[order]
+        splits.append(((x - x[:398].mean(0)) / x[:398].std(0), 2.0 * target[order] - 1))
+    return {"splits": splits}, [Check("training examples", 398, "<=", len(target) - 100)]
 
 
-def _accuracies(track: Track, x: Any, y: Any, shuffled: bool) -> Measured:
-    """The accuracy on new examples after a few steps."""
-    steps = [1, 2, 3, 6, 12, 25, 50]
-    targets = np.random.default_rng(shifted(0)).permutation(y[:398]) if shuffled else y[:398]
-    models = [convex_relu(x[:398], targets, patterns=48, steps=n).model for n in track(steps, "runs")]
-    right = [float(np.mean(np.sign(np.asarray(model(x[398:]))[:, 0]) == y[398:])) for model in models]
-    return {"steps": steps, "accuracy": right}
+def _accuracies(track: Track, splits: Any, shuffled: bool) -> Measured:
+    """The accuracy on new examples after a few steps, and that of logistic regression with the right targets."""
+    from sklearn.linear_model import LogisticRegression
+
+    steps, right, linear = [1, 2, 3, 6, 12], [], []
+    for seed, (x, y) in enumerate(track(splits, "splits")):
+        targets = np.random.default_rng(shifted(seed)).permutation(y[:398]) if shuffled else y[:398]
+        models = [convex_relu(x[:398], targets, patterns=48, steps=n, key=shifted(seed)).model for n in steps]
+        right.append([float(np.mean(np.sign(np.asarray(model(x[398:]))[:, 0]) == y[398:])) for model in models])
+        linear.append(LogisticRegression().fit(x[:398], y[:398]).score(x[398:], y[398:]))
+    return {"steps": steps, "accuracy": right, "logistic regression": linear}
+
+
+def _nearly_as_accurate(measured: Measured, seeds: int) -> Effects:
+    ours, theirs = [row[3] for row in measured["accuracy"]], measured["logistic regression"]
+    yield difference("accuracy after six steps, less that of logistic regression", ours, theirs, ">", -0.02)
 
 
 def _soon_accurate(measured: Measured) -> Checks:
-    yield Check("accuracy after six steps", measured["accuracy"][3], ">=", 0.95)
+    yield Check("mean accuracy after six steps", float(np.mean(measured["accuracy"], axis=0)[3]), ">=", 0.95)
 
 
 def _draw_accuracies(measured: Measured, axis: Any) -> None:
@@ -142,11 +154,13 @@ def _draw_accuracies(measured: Measured, axis: Any) -> None:
 FEW_STEPS = Claim(
     name="few-steps",
     statement="The first few steps of ADMM already give a network with high accuracy.",
-    refuted_by="An accuracy below 0.95 on new examples of the breast cancer data after six steps.",
+    refuted_by="After six steps on the breast cancer data, an accuracy on new examples more than 2 points below that "
+    "of logistic regression, or below 0.95.",
     kind="comparison",
     source="Abstract and experiments",
-    tolerance="Regression baselines. The way in which patterns are drawn was chosen after a first run on the same "
-    "data.",
+    tolerance="High accuracy means within 2 points of logistic regression run to convergence, a strong model for these "
+    "data; both have their default penalty. 0.95 is a regression baseline. The way in which patterns are drawn was "
+    "chosen on the same data.",
     build=_tumors,
     measure=_accuracies,
     method={"shuffled": False},
@@ -154,6 +168,8 @@ FEW_STEPS = Claim(
     differs="the training targets are shuffled",
     judge=_soon_accurate,
     draw=_draw_accuracies,
+    seeds={Scale.SMOKE: 1, Scale.SMALL: 8, Scale.FULL: 30},
+    effects=_nearly_as_accurate,
 )
 
 

@@ -11,6 +11,8 @@ from jaxtyping import Array, Float
 
 from ...networks.deep_conjugate_direction import deep_conjugate_direction, learn_directions
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
+from ..effects import Effects, ratio
+from ..seeds import shifted
 
 __all__ = ["CLAIMS"]
 
@@ -31,23 +33,27 @@ def inside(n: int) -> Float[np.ndarray, "n n"]:
 
 @functools.cache
 def _trained(steps: int) -> Any:
-    return learn_directions(poisson, (32, 32), steps=steps)
+    return learn_directions(poisson, (32, 32), steps=steps, key=shifted(0))
 
 
 def _systems(scale: Scale, seeds: int) -> Built:
     sizes = (32, 64) if scale is Scale.SMOKE else (32, 64, 128)
-    sides = {n: np.random.default_rng(n).standard_normal((n, n)).astype(np.float32) for n in sizes}
+    sides = {n: np.random.default_rng(shifted(n)).standard_normal((seeds, n, n)).astype(np.float32) for n in sizes}
     # Poisson's matrix has the eigenvalues 4 − 2cos − 2cos.
     least = min(4 - 4 * np.cos(np.pi / (n + 1)) for n in sizes)
-    steps = {Scale.SMOKE: 100, Scale.SMALL: 1200, Scale.FULL: 10_000}[scale]
+    steps = {Scale.SMOKE: 100, Scale.SMALL: 600, Scale.FULL: 10_000}[scale]
     return {"sides": sides, "training": steps}, [Check("smallest eigenvalue of the matrices", float(least), ">=", 1e-6)]
+
+
+def _counts(product: Any, sides: Any, network: Any = None, **options: Any) -> list[int]:
+    return [int(deep_conjugate_direction(product, b, network, **options).steps) for b in sides]
 
 
 def _steps(track: Track, sides: Any, training: int, learnt: bool) -> Measured:
     """Steps to 1e-4 of the first residual: with the network, with it but without memory, and conjugate gradients."""
     network = _trained(training) if learnt else None
     measured: dict[str, Any] = {}
-    for n, b in track(sides.items(), "grids"):
+    for n, several in track(sides.items(), "grids"):
         kept = jnp.asarray(inside(n))
 
         def around(v: Grid, kept: Grid = kept) -> Grid:
@@ -56,28 +62,27 @@ def _steps(track: Track, sides: Any, training: int, learnt: bool) -> Measured:
         def masked(r: Grid, kept: Grid = kept) -> Grid:
             return kept * network(r) if network is not None else r
 
-        plain = deep_conjugate_direction(poisson, b)
-        with_disc = deep_conjugate_direction(around, b * kept)
         measured[str(n)] = {
-            "network": deep_conjugate_direction(poisson, b, network).steps,
-            "without memory": deep_conjugate_direction(poisson, b, network, memory=0, steps=2000).steps,
-            "conjugate gradients": plain.steps,
-            "network, with a disc": deep_conjugate_direction(around, b * kept, masked).steps,
-            "conjugate gradients, with a disc": with_disc.steps,
+            "network": _counts(poisson, several, network),
+            "without memory": _counts(poisson, several[:1], network, memory=0, steps=2000),
+            "conjugate gradients": _counts(poisson, several),
+            "network, with a disc": _counts(around, several * kept, masked),
+            "conjugate gradients, with a disc": _counts(around, several * kept),
         }
     return measured
 
 
 def _fewer(measured: Measured) -> Checks:
+    means = {n: {name: float(np.mean(steps)) for name, steps in row.items()} for n, row in measured.items()}
     for n, most in (("32", 10), ("64", 15)):
-        row = measured[n]
+        row = means[n]
         yield Check(f"{n}²: steps with the network", row["network"], "<=", most)
         yield Check(
             f"{n}²: steps of conjugate gradients over these", row["conjugate gradients"] / row["network"], ">=", 6.0
         )
         discs = row["conjugate gradients, with a disc"] / row["network, with a disc"]
         yield Check(f"{n}²: the same with a disc", discs, ">=", 2.0)
-    row = measured["64"]
+    row = means["64"]
     yield Check("64²: steps without memory over those with it", row["without memory"] / row["network"], ">=", 1.3)
 
 
@@ -85,10 +90,19 @@ def _draw(measured: Measured, axis: Any) -> None:
     names = ("network", "conjugate gradients", "network, with a disc", "conjugate gradients, with a disc")
     width = 0.2
     for i, name in enumerate(names):
-        axis.bar(np.arange(len(measured)) + width * i, [row[name] for row in measured.values()], width, label=name)
+        axis.bar(
+            np.arange(len(measured)) + width * i, [np.mean(row[name]) for row in measured.values()], width, label=name
+        )
     axis.set(yscale="log", ylabel="steps to 1e-4")
     axis.set_xticks(np.arange(len(measured)) + 1.5 * width, [f"{n} × {n}" for n in measured])
     axis.legend(frameon=False, fontsize="small")
+
+
+def _on_unseen_grids(measured: Measured, seeds: int) -> Effects:
+    for n, row in list(measured.items())[1:]:
+        for case in ("", ", with a disc"):
+            ours, theirs = row[f"network{case}"], row[f"conjugate gradients{case}"]
+            yield ratio(f"{n}²{case}: steps over those of conjugate gradients", ours, theirs, "<")
 
 
 POISSON = Claim(
@@ -99,7 +113,8 @@ POISSON = Claim(
     "less than 2 times with a disc.",
     kind="comparison",
     source="the paper's headline on 3-D fluid simulations, here in two dimensions",
-    tolerance="Regression baselines.",
+    tolerance="Regression baselines. One network is trained, so the intervals are over random right-hand sides only. "
+    "Conjugate gradients have no preconditioner, and no setting to tune.",
     build=_systems,
     measure=_steps,
     method={"learnt": True},
@@ -108,6 +123,8 @@ POISSON = Claim(
     judge=_fewer,
     draw=_draw,
     precision=32,
+    seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 20},
+    effects=_on_unseen_grids,
 )
 
 CLAIMS = (POISSON,)

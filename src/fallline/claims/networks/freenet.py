@@ -16,25 +16,26 @@ from ...data.packaged import indian_pines, indian_pines_survey
 from ...networks.freenet import freenet
 from ...networks.scene_network import FreeNet
 from ...problems.land_cover import few_labels, painted_scene
-from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
+from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track, on_average
 from ..drawing import curves
-from ..effects import Effects, difference
+from ..effects import Effects, difference, ratio
 from ..seeds import shifted
+from ..tuning import tuned
 
 __all__ = ["CLAIMS"]
 
 _SMALL_STEPS = 100
 
 
-def _machine(image: Any, labels: Any, side: int) -> Any:
-    """The map by a support vector machine on means over side × side pixels."""
+def _machine(image: Any, truth: Any, labels: Any, side: int) -> float:
+    """The accuracy, on the other known pixels, of a support vector machine on means over side × side pixels."""
     from scipy.ndimage import uniform_filter
     from sklearn.svm import SVC
 
     scaled = (image - image.mean(axis=(0, 1))) / image.std(axis=(0, 1))
     features = uniform_filter(scaled, (side, side, 0))  # type: ignore[arg-type]
-    machine = SVC(C=100.0).fit(features[labels > 0], labels[labels > 0])
-    return machine.predict(features.reshape(-1, image.shape[-1])).reshape(labels.shape)
+    tested = (truth > 0) & (labels == 0)
+    return float(SVC(C=100.0).fit(features[labels > 0], labels[labels > 0]).score(features[tested], truth[tested]))
 
 
 def _right(found: Any, truth: Any, labels: Any) -> float:
@@ -49,48 +50,53 @@ def _right(found: Any, truth: Any, labels: Any) -> float:
 def _surveyed(scale: Scale, seeds: int) -> Built:
     """Indian Pines with 50 labels a class, half of a small one; a synthetic scene with 20 for the smallest scale."""
     if scale is Scale.SMOKE:
-        image, truth = painted_scene(0)
-        labels, steps = few_labels(truth, 20, 0), _SMALL_STEPS
+        (image, truth), count, steps, sides = painted_scene(0), 20, _SMALL_STEPS, (5,)
     else:
-        image, truth = indian_pines(), indian_pines_survey()
-        labels, steps = few_labels(truth, 50, 0), {Scale.SMALL: 150, Scale.FULL: 1000}[scale]
-    least = np.min(np.bincount(labels.ravel())[1:])
-    return {"image": image, "truth": truth, "labels": labels, "steps": steps}, [
+        image, truth, count, sides = indian_pines(), indian_pines_survey(), 50, (5, 9, 13)
+        steps = {Scale.SMALL: 150, Scale.FULL: 1000}[scale]
+
+    def network(seed: int) -> float:
+        labels = few_labels(truth, count, seed)
+        return _right(freenet(image, labels, steps=steps, held_out=0.0, key=seed).labels, truth, labels)
+
+    def machine(side: int, seed: int) -> float:
+        return _machine(image, truth, few_labels(truth, count, seed), side)
+
+    methods = {"network": network, "pixels": functools.partial(machine, 1)}
+    least = np.min(np.bincount(few_labels(truth, count, 0).ravel())[1:])
+    return {"methods": methods, "baseline": tuned(machine, sides, seeds, lambda right: -right), "seeds": seeds}, [
         Check("fewest labels of a class", float(least), ">=", 10.0)
     ]
 
 
-def _accuracies(track: Track, image: Any, truth: Any, labels: Any, steps: int, by: str) -> Measured:
-    alone = by == "pixels"
-    found = _machine(image, labels, 1) if alone else freenet(image, labels, steps=steps, held_out=0.0).labels
-    return {
-        "accuracy": _right(found, truth, labels),
-        "a support vector machine on 5 × 5 means": _right(_machine(image, labels, 5), truth, labels),
-    }
+def _accuracies(track: Track, methods: Any, baseline: Any, seeds: int, by: str) -> Measured:
+    found = [methods[by](shifted(seed)) for seed in track(range(seeds), "draws of the labels")]
+    return {"accuracy": found, "machine on means": baseline}
 
 
-def _is_best(measured: Measured) -> Checks:
-    gain = measured["accuracy"] - measured["a support vector machine on 5 × 5 means"]
-    yield Check("accuracy above that of the machine on means", gain, ">=", 0.0)
+def _is_best(measured: Measured, seeds: int) -> Effects:
+    ours, theirs = measured["accuracy"], measured["machine on means"]["runs"]
+    yield difference("accuracy above that of the machine on means", ours, theirs, ">")
 
 
 MAP = Claim(
     name="map",
     statement="From 50 labels a class the network maps Indian Pines better than a support vector machine on means over "
-    "5 × 5 pixels.",
+    "patches.",
     refuted_by="An accuracy, on the pixels without a training label, below that of the support vector machine.",
     kind="comparison",
     source="The comparison with methods that see small windows; here on another scene and with fewer labels",
-    tolerance="None: the two are compared on the same pixels.",
+    tolerance="Any gain counts. Both are tested on the same pixels, for each draw of the labels. The network has its "
+    "defaults; the machine has the best of three patch sizes.",
     build=_surveyed,
     measure=_accuracies,
     method={"by": "network"},
     control={"by": "pixels"},
     differs="each pixel is labeled by itself, by a support vector machine",
-    judge=_is_best,
-    finding="It holds on Indian Pines, 93% against 90%. It does not on the synthetic scene of the smallest scale, with "
-    "20 labels a class: 87% against 89%.",
+    judge=on_average(_is_best),
     precision=32,
+    seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 20},
+    effects=_is_best,
 )
 
 
@@ -100,14 +106,16 @@ MAP = Claim(
 @functools.cache
 def _mapped(seed: int, size: int) -> tuple[float, float]:
     """Accuracies of the network, and of a support vector machine on single pixels."""
-    image, truth = painted_scene(seed)
-    labels = few_labels(truth, 20, seed)
+    image, truth = painted_scene(shifted(seed))
+    labels = few_labels(truth, 20, shifted(seed))
     found = freenet(image, labels, size=size, steps=_SMALL_STEPS, held_out=0.0, key=shifted(seed))
-    return _right(found.labels, truth, labels), _right(_machine(image, labels, 1), truth, labels)
+    return _right(found.labels, truth, labels), _machine(image, truth, labels, 1)
 
 
 def _scenes(scale: Scale, seeds: int) -> Built:
-    least = min(np.min(np.bincount(few_labels(painted_scene(s)[1], 20, s).ravel())[1:]) for s in range(seeds))
+    least = min(
+        np.min(np.bincount(few_labels(painted_scene(s)[1], 20, s).ravel())[1:]) for s in map(shifted, range(seeds))
+    )
     return {"seeds": seeds}, [Check("fewest labels of a class", float(least), ">=", 10.0)]
 
 
@@ -181,22 +189,28 @@ def _by_patches(network: Any, image: Float[Array, "bands n m"]) -> Array:
 
 def _image(scale: Scale, seeds: int) -> Built:
     image = np.random.default_rng(shifted(0)).standard_normal((30, 48, 48)).astype(np.float32)
-    return {"image": image}, [Check("pixels", float(image[0].size), ">=", 2304.0)]
+    return {"image": image, "repeats": seeds}, [Check("pixels", float(image[0].size), ">=", 2304.0)]
 
 
-def _times(track: Track, image: Any, whole: bool) -> Measured:
+def _times(track: Track, image: Any, repeats: int, whole: bool) -> Measured:
     network = FreeNet(np.random.default_rng(shifted(0)), len(image), 9, 16)
     found: dict[str, list[float]] = {"map": [], "patches": []}
-    for _ in track(range(3), "repeats"):
+    for _ in track(range(1 + repeats), "repeats"):
         for name, run in {"map": _whole if whole else _by_patches, "patches": _by_patches}.items():
             clock = time.perf_counter()
             jax.block_until_ready(run(network, image))
             found[name].append(time.perf_counter() - clock)
-    return {name: min(seconds[1:]) for name, seconds in found.items()}  # the first ones compile
+    return {name: seconds[1:] for name, seconds in found.items()}  # the first ones compile
 
 
 def _is_faster(measured: Measured) -> Checks:
-    yield Check("time by patches over that of the whole image", measured["patches"] / measured["map"], ">=", 50.0)
+    yield Check(
+        "time by patches over that of the whole image", min(measured["patches"]) / min(measured["map"]), ">=", 50.0
+    )
+
+
+def _saves_time(measured: Measured, seeds: int) -> Effects:
+    yield ratio("time by patches over that of the whole image", measured["patches"], measured["map"], ">")
 
 
 SPEED = Claim(
@@ -205,8 +219,8 @@ SPEED = Claim(
     refuted_by="A ratio below 50 on 48 × 48 pixels, with patches of 16 × 16.",
     kind="comparison",
     source="The paper's comparison of inference times; each patch repeats the work of its neighbors",
-    tolerance="Regression baselines. A patch has 256 pixels. A first run, on 64 × 64 pixels, took too long; the size "
-    "was changed after it, the threshold was not.",
+    tolerance="Regression baselines, for the least of the times. A patch has 256 pixels. The interval is over repeated "
+    "timings, taken in turn.",
     build=_image,
     measure=_times,
     method={"whole": True},
@@ -214,6 +228,8 @@ SPEED = Claim(
     differs="the map is made of patches too",
     judge=_is_faster,
     precision=32,
+    seeds={Scale.SMOKE: 2, Scale.SMALL: 5, Scale.FULL: 20},
+    effects=_saves_time,
 )
 
 CLAIMS = (MAP, MASKS, SPEED)

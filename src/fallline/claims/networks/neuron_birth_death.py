@@ -49,7 +49,7 @@ def _descend(start: dict[str, Array], rate: Array, variant: str, steps: int) -> 
     descent = optax.sgd(_UNITS * _TIME)
     update = birth_death(
         descent, _AXES, variant=variant, rate=rate, quench=steps - _QUENCH,
-        prior=_standard if variant == "prior" else None,
+        prior=_standard if variant == "prior" else None, key=shifted(0),
     )  # fmt: skip
 
     def step(carry: Any, _: None) -> tuple[Any, Array]:

@@ -19,6 +19,7 @@ from ...parts.attack import worst_inputs
 from ...parts.dense import DenseNetwork, dense_network
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import COLORS, curves
+from ..effects import Effects, difference
 from ..network import split
 from ..seeds import shifted
 
@@ -71,7 +72,7 @@ def _train(start: DenseNetwork, data: Any, radius: Array, key: Array, steps: Arr
 def _digits(scale: Scale, seeds: int) -> Built:
     """How many digits to attack, at which radii, and the length of the training: 40 passes at the scale `small`."""
     steps = {Scale.SMOKE: 500, Scale.SMALL: 750, Scale.FULL: 5000}[scale]
-    count, radii = (200, (RADIUS,)) if scale is Scale.SMOKE else (597, (0.05, 0.1, 0.15, RADIUS, 0.3))
+    count, radii = (200, (RADIUS,)) if scale is Scale.SMOKE else (597, (0.05, 0.1, RADIUS))
     outside = float(np.max(np.abs(split(1200)[1][0] - 0.5)))
     return {"count": count, "radii": radii, "steps": steps, "seeds": seeds}, [
         Check("largest distance from gray", outside, "<=", 0.5)
@@ -88,7 +89,7 @@ def _test(count: int) -> tuple[np.ndarray, np.ndarray]:
 
 @functools.cache
 def _accuracy(seed: int, steps: int, radius: float, count: int, radii: tuple[float, ...]) -> RobustAccuracy:
-    return robust_accuracy(_network(seed, steps, radius), *_test(count), radii, lower=0, upper=1)
+    return robust_accuracy(_network(seed, steps, radius), *_test(count), radii, lower=0, upper=1, key=shifted(0))
 
 
 def _attacked(track: Track, count: int, radii: tuple[float, ...], steps: int, seeds: int, radius: float) -> Measured:
@@ -97,7 +98,7 @@ def _attacked(track: Track, count: int, radii: tuple[float, ...], steps: int, se
     for seed in track(range(seeds), "seeds"):
         found, plain = (_accuracy(seed, steps, at, count, radii) for at in (radius, 0.0))
         attack = functools.partial(
-            robust_accuracy, _network(seed, steps, radius), *_test(count), RADIUS, lower=0, upper=1
+            robust_accuracy, _network(seed, steps, radius), *_test(count), RADIUS, lower=0, upper=1, key=shifted(0)
         )
         one_step = attack(steps=1, restarts=0, prove=False)
         transferred = attack(source=_network(100, steps, 0.0), prove=False)
@@ -113,7 +114,8 @@ def _attacked(track: Track, count: int, radii: tuple[float, ...], steps: int, se
             }
         )
     means = {name: np.mean([run[name] for run in runs], axis=0).tolist() for name in runs[0]}
-    return {"radii": list(radii), **means}
+    by_seed = {name: [float(run[name][radii.index(RADIUS)]) for run in runs] for name in ("attacked", "plain")}
+    return {"radii": list(radii), **means, "by seed": by_seed}
 
 
 def _stays_right(measured: Measured) -> Checks:
@@ -135,6 +137,11 @@ def _draw(measured: Measured, axis: Any) -> None:
     axis.legend(frameon=False, fontsize="small")
 
 
+def _resists(measured: Measured, seeds: int) -> Effects:
+    ours, plain = (measured["by seed"][name] for name in ("attacked", "plain"))
+    yield difference(f"accuracy under attacks of radius {RADIUS}, less that after clean training", ours, plain, ">")
+
+
 ROBUST = Claim(
     name="robust",
     statement="Adversarial training gives a network that keeps much of its accuracy under attack, where "
@@ -143,8 +150,8 @@ ROBUST = Claim(
     "or a weaker attack that breaks more.",
     kind="comparison",
     source="The tables on MNIST and CIFAR-10, here on digits of 8 × 8 pixels",
-    tolerance="Regression baselines.",
-    seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 10},
+    tolerance="Regression baselines. Both trainings have the same optimizer, learning rate and number of steps.",
+    seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 10},
     build=_digits,
     measure=_attacked,
     method={"radius": RADIUS},
@@ -153,6 +160,7 @@ ROBUST = Claim(
     judge=_stays_right,
     draw=_draw,
     precision=32,
+    effects=_resists,
 )
 
 

@@ -7,7 +7,8 @@ from typing import Any
 import numpy as np
 
 from ...networks.sparse_relu_regression import sparse_relu
-from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
+from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track, on_average
+from ..drawing import curves
 from ..effects import Effects, ratio
 from ..seeds import shifted
 
@@ -77,4 +78,68 @@ SPARSE = Claim(
     effects=_smaller_error,
 )
 
-CLAIMS = (SPARSE,)
+
+def _bound(n: int) -> float:
+    """φₙ log² n. Each component of the function is linear, or Lipschitz in one variable: φₙ = n^(−2/3)."""
+    return float(n ** (-2 / 3) * np.log(n) ** 2)
+
+
+def _growing(scale: Scale, seeds: int) -> Built:
+    steps = {Scale.SMOKE: 500, Scale.SMALL: 3000, Scale.FULL: 6000}[scale]
+    return {"sizes": (250, 16_000 if scale is Scale.FULL else 2000), "steps": steps, "seeds": seeds}, []
+
+
+def _errors_by_size(track: Track, sizes: tuple[int, ...], steps: int, seeds: int, is_network: bool) -> Measured:
+    """Mean squared errors on new points, for each seed and number of examples."""
+    from sklearn.neighbors import KNeighborsRegressor
+
+    def error(n: int, seed: int) -> float:
+        draw = np.random.default_rng([n, seed])
+        x, new = draw.uniform(-1, 1, (n, 10)), draw.uniform(-1, 1, (2000, 10))
+        y = _function(x) + 0.3 * draw.standard_normal(n)
+        if is_network:
+            model: Any = sparse_relu(
+                x, y, nonzeros=round(4 * n ** (1 / 3) * np.log(n)), starts=1, steps=steps, key=seed
+            )
+        else:
+            model = KNeighborsRegressor(round(2 * n ** (1 / 6))).fit(x, y)
+        return float(np.mean((model.predict(new) - _function(new)) ** 2))
+
+    errors = [[error(n, shifted(seed)) for n in sizes] for seed in track(range(seeds), "seeds")]
+    return {"sizes": list(sizes), "errors": errors}
+
+
+def _falls_as_the_bound(measured: Measured, seeds: int) -> Effects:
+    (few, many), (before, after) = measured["sizes"], np.asarray(measured["errors"], float).T
+    yield ratio(f"error with {many:,} examples over that with {few}", after, before, "<", _bound(many) / _bound(few))
+
+
+def _draw_errors(measured: Measured, axis: Any) -> None:
+    sizes, first = measured["sizes"], np.mean(measured["errors"], axis=0)[0]
+    lines = {"each seed": measured["errors"], "the rate": [first * _bound(n) / _bound(sizes[0]) for n in sizes]}
+    curves(axis, lines, sizes, style="o-", xscale="log", yscale="log", xlabel="examples", ylabel="mean squared error")
+
+
+RATE = Claim(
+    name="rate",
+    statement="For a composition of functions of one variable, with ten inputs, the error of a network with 4 n^(1/3) "
+    "log n nonzero weights falls at least as n^(−2/3) log² n.",
+    refuted_by="An error that falls by less than this rate from 250 to 2,000 examples.",
+    kind="rate",
+    source="Theorem 1, at a fixed depth; function, sizes and training are our own",
+    tolerance="The theorem's rate, which is a factor of 0.47 between the two sizes. The number of weights has the "
+    "theorem's order. One function can show an upper rate only, not that it is minimax.",
+    seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 20},
+    precision=32,
+    build=_growing,
+    measure=_errors_by_size,
+    method={"is_network": True},
+    control={"is_network": False},
+    differs="2 n^(1/6) nearest neighbors, whose rate with ten inputs is n^(−1/6)",
+    judge=on_average(_falls_as_the_bound),
+    draw=_draw_errors,
+    effects=_falls_as_the_bound,
+)
+
+
+CLAIMS = (SPARSE, RATE)

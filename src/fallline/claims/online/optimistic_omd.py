@@ -25,6 +25,7 @@ from ...online.stream import play_stream
 from ...parts.prox import Ball
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..effects import Effects, difference
 from ..seeds import shifted
 
 __all__ = ["CLAIMS"]
@@ -253,7 +254,18 @@ def _noisy(scale: Scale, seeds: int) -> Built:
 
 def _beside_descent(track: Track, centers: Any, learner: Learner) -> Measured:
     everyone = {"gradient descent": GradientDescent(BALL), "mirror descent": learner}
-    return {name: float(np.mean(_regrets(each, centers))) for name, each in track(everyone.items(), "learners")}
+    return {name: _regrets(each, centers).tolist() for name, each in track(everyone.items(), "learners")}
+
+
+def _less_than_half(measured: Measured) -> Checks:
+    ours, theirs = (float(np.mean(measured[name])) for name in ("mirror descent", "gradient descent"))
+    yield Check("regret over that of gradient descent", ours / theirs, "<=", 0.5)
+
+
+def _less_regret(measured: Measured, seeds: int) -> Effects:
+    yield difference(
+        "regret less that of gradient descent", measured["mirror descent"], measured["gradient descent"], "<"
+    )
 
 
 STRONGLY_CONVEX = Claim(
@@ -263,18 +275,15 @@ STRONGLY_CONVEX = Claim(
     refuted_by="more than half of its regret at σ = 1.",
     kind="comparison",
     source="the theorem on strongly convex functions: a regret of log T in place of √T",
-    tolerance="Regression baselines.",
-    seeds=SEEDS,
+    tolerance="Regression baselines. Neither method is tuned: each has the step sizes of its theorem.",
+    seeds={Scale.SMOKE: 3, Scale.SMALL: 20, Scale.FULL: 100},
     build=_noisy,
     measure=_beside_descent,
     method={"learner": STRONG},
     control={"learner": CONVEX},
     differs="the steps of the convex case, which do not know λ",
-    judge=lambda measured: [
-        Check(
-            "regret over that of gradient descent", measured["mirror descent"] / measured["gradient descent"], "<=", 0.5
-        )
-    ],
+    judge=_less_than_half,
+    effects=_less_regret,
 )
 
 

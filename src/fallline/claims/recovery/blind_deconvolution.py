@@ -57,7 +57,7 @@ def _recovered(k: int, m: int, seed: int, kind: Filters, steps: int) -> tuple[fl
     codes, x = complex_normal(rng, m, k), units(complex_normal(rng, k))
     h = kind(rng, k, m)
     data = np.fft.ifft(np.fft.fft(h, m) * np.fft.fft(codes @ x))
-    found = blind_deconvolution(codes, data, k, steps=steps)
+    found = blind_deconvolution(codes, data, k, steps=steps, key=shifted(0))
     return float(pair_distance(found.run.x, Pair(h[None], x[None]))), found
 
 

@@ -252,7 +252,7 @@ def _lined_up(track: Track, images: Mapping[str, Any], all_pairs: bool) -> Measu
             i, j = i[i == 0], j[i == 0]
         waves = np.fft.fft(turned, axis=2)
         scores = np.fft.ifft(np.sum(waves[i] * waves[j].conj(), axis=1), axis=1).real  # cross-correlations
-        found = joint_alignment(i, j, scores)
+        found = joint_alignment(i, j, scores, key=shifted(0))
         aligned = _straightened(turned, found.x, straight.mean(axis=0))
         measured[digit] = {
             "spread over that before": _spread(aligned) / _spread(straight),

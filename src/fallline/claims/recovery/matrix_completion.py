@@ -99,7 +99,17 @@ def _completed(track: Track, truths: Sequence[Any], share: float, divided: bool)
         rate = 0.2 if divided else 0.2 * share
         solver = Rows(optimizer(optax.sgd, learning_rate=rate * unit / 2), u)
         found = matrix_completion(
-            i, j, values, (n, n), r, psd=True, method=solver, steps=500, stop=None, record=("error", "longest")
+            i,
+            j,
+            values,
+            (n, n),
+            r,
+            psd=True,
+            method=solver,
+            steps=500,
+            stop=None,
+            record=("error", "longest"),
+            key=shifted(0),
         )
         errors = np.asarray(found.history["error"])
         assert found.seconds is not None and found.compile_seconds is not None
@@ -214,7 +224,7 @@ def _unseen(track: Track, matrix: Any, masks: Sequence[Any], rank: int) -> Measu
     how: dict[str, Any] = {"method": "alternating_least_squares", "ridge": 1e-4, "x0": "random", "steps": 15}
     for mask in track(masks, "masks"):
         i, j = np.nonzero(mask)
-        found = matrix_completion(i, j, matrix[i, j], mask.shape, rank, stop=None, **how)
+        found = matrix_completion(i, j, matrix[i, j], mask.shape, rank, stop=None, key=shifted(0), **how)
         filled = np.asarray(found.x.left) @ np.asarray(found.x.right).T
         means = np.sum(np.where(mask, matrix, 0), axis=0) / mask.sum(axis=0)
         whole = np.linalg.norm(matrix[~mask])

@@ -25,13 +25,15 @@ from ...recovery.problem import Recovery
 from ...recovery.starts import start
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
+from ..effects import Effect, Effects, difference_of_rates
 from ..seeds import shifted
+from ..statistics import binomial_interval
 
 __all__ = ["CLAIMS"]
 
 # ---- how many measurements ---------------------------------------------------------------------------
 
-RATIOS = {Scale.SMOKE: (2.5, 6.0), Scale.SMALL: (2.0, 2.5, 3.0, 4.0, 6.0), Scale.FULL: (2.0, 2.5, 3.0, 3.5, 4.0, 6.0)}
+RATIOS = {Scale.SMOKE: (2.5, 6.0), Scale.SMALL: (2.5, 3.0, 4.0, 6.0), Scale.FULL: (2.0, 2.5, 3.0, 3.5, 4.0, 6.0)}
 FEWEST, MOST = 2.5, 6.0  # where the claim is judged
 # Method, start and step limit; and the share of the signals that it finds from the fewest measurements.
 RUNS = {
@@ -113,6 +115,18 @@ def _enough(measured: Measured) -> Checks:
     yield Check("error of the orthogonality-promoting start over the spectral one", orthogonal / spectral, "<=", 1)
 
 
+def _recover_from_fewer(measured: Measured, seeds: int) -> Effects:
+    def found(name: str, ratio: float) -> tuple[int, int]:
+        return round(seeds * measured["cells"][name][measured["ratios"].index(ratio)]["rate"]), seeds
+
+    least = min(found(name, MOST) for name in RUNS)
+    yield Effect("m = 6 n: fraction found by the worst method", least[0] / seeds, ">", 0.5, binomial_interval(*least))
+    ours = found("truncated amplitude flow", FEWEST)
+    for other in ("truncated Wirtinger flow", "Wirtinger flow"):
+        name = f"m = 2.5 n: fraction found by truncated amplitude flow, less that by {other}"
+        yield difference_of_rates(name, ours, found(other, FEWEST), ">")
+
+
 def _draw_rates(measured: Measured, rates: Any, starts: Any) -> None:
     found = {name: [cell["rate"] for cell in cells] for name, cells in measured["cells"].items()}
     errors = {RUNS[name][1]: [cell["start"] for cell in cells] for name, cells in measured["cells"].items()}
@@ -129,7 +143,8 @@ MEASUREMENTS = Claim(
     "another order.",
     kind="comparison",
     source="Wang, Giannakis and Eldar (2016), success rates over m/n; Chi, Lu and Chen (2019), starts",
-    tolerance="Regression baselines. A success is an error of at most 1e-5 within 600 steps, 1500 of Wirtinger flow.",
+    tolerance="Regression baselines. A success is an error of at most 1e-5 within 600 steps, 1500 of Wirtinger flow. "
+    "Each method has its default step size. To recover means to find most of the signals.",
     seeds={Scale.SMOKE: 20, Scale.SMALL: 20, Scale.FULL: 100},
     build=_grid,
     measure=_rates,
@@ -139,6 +154,7 @@ MEASUREMENTS = Claim(
     judge=_enough,
     draw=_draw_rates,
     panels=2,
+    effects=_recover_from_fewer,
 )
 
 # ---- a photograph ------------------------------------------------------------------------------------

@@ -65,7 +65,7 @@ def _ends(track: Track, drawn: Mapping[Any, Any], **how: Any) -> Measured:
     """For each level of noise, by seed: whether it is the maximum, how far the two ends are apart, the verdict."""
     measured: dict[str, Any] = {}
     for (level, _), (_, matrix) in track(drawn.items(), "runs"):
-        one, other = (phase_synchronization(matrix, x0=init, **how) for init in ("spectral", "random"))
+        one, other = (phase_synchronization(matrix, x0=init, key=shifted(0), **how) for init in ("spectral", "random"))
         turn = np.vdot(one.x, other.x)
         apart = float(np.linalg.norm(other.x - one.x * turn / abs(turn)) / np.sqrt(len(matrix)))
         seen = {
@@ -124,7 +124,10 @@ def _correlations(track: Track, drawn: Mapping[Any, Any], **how: Any) -> Measure
     measured: dict[str, Any] = {}
     for (level, _), (z, matrix) in track(drawn.items(), "runs"):
         top = eigsh(matrix, 1, which="LA", v0=np.ones(len(z)))[1][:, 0]
-        found = {"power method": phase_synchronization(matrix, **how).x, "eigenvector": top / np.abs(top)}
+        found = {
+            "power method": phase_synchronization(matrix, key=shifted(0), **how).x,
+            "eigenvector": top / np.abs(top),
+        }
         for name, x in found.items():
             measured.setdefault(f"{level}", {}).setdefault(name, []).append(float(abs(np.vdot(z, x)) / len(z)))
     return measured

@@ -77,10 +77,10 @@ def _found(track: Track, instances: Sequence[Instance], own_units: bool) -> Meas
             10 ** np.random.default_rng(shifted(seed)).uniform(-1, 1, len(order)) if own_units else np.ones(len(order))
         )
         given = table * units
-        found = notears_topo(given, threshold=0)
+        found = notears_topo(given, threshold=0, key=shifted(0))
         true = OrderLoss(np.cov(given.T, bias=True)).loss(order)
         kept = np.abs(found.weights * units[:, None] / units) >= THRESHOLD
-        refitted = notears_topo(table, x0=_notears(len(order), int(np.count_nonzero(weights)), seed))
+        refitted = notears_topo(table, x0=_notears(len(order), int(np.count_nonzero(weights)), seed), key=shifted(0))
         rows.append(
             {
                 "TOPO": found.fit.loss - true,

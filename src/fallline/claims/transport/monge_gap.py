@@ -13,6 +13,8 @@ from scipy.spatial.distance import cdist
 
 from ...transport import monge_gap
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
+from ..effects import Effects, ratio
+from ..seeds import shifted
 
 __all__ = ["CLAIMS"]
 
@@ -24,11 +26,12 @@ OFF, TIMES, COSTLIER = 5.0, 20.0, 0.1
 def _gaussians(scale: Scale, seeds: int) -> Built:
     """A standard normal law, and one with mean 1 and a covariance Σ: the best map is Σ^½ x + 1."""
     d = 8 if scale is Scale.FULL else 2
-    rng = np.random.default_rng(0)
+    rng = np.random.default_rng(shifted(0))
     factor = rng.normal(size=(d, d)) / np.sqrt(d)
     covariance = factor @ factor.T + 0.3 * np.eye(d)
     least = float(np.linalg.eigvalsh(covariance).min())
-    return {"root": np.real(sqrtm(covariance)), "seeds": seeds, "steps": STEPS[scale]}, [Check("Σ", least, ">=", 0.1)]
+    steps = 5000 if scale is Scale.FULL else 300
+    return {"root": np.real(sqrtm(covariance)), "seeds": seeds, "steps": steps}, [Check("Σ", least, ">=", 0.1)]
 
 
 @functools.cache
@@ -45,10 +48,11 @@ def _errors(root: bytes, d: int, steps: int, seed: int, strength: float) -> dict
 
 def _measure(track: Track, root: Any, seeds: int, steps: int, strength: float) -> Measured:
     given = root.tobytes(), len(root), steps
-    found = [[_errors(*given, seed, s) for seed in track(range(seeds), "seeds")] for s in (strength, 0.0)]
+    found = [[_errors(*given, shifted(seed), s) for seed in track(range(seeds), "seeds")] for s in (strength, 0.0)]
     names = ("error", "cost", "misfit")
     with_gap, without = ({name: max(run[name] for run in runs) for name in names} for runs in found)
     return {**with_gap, "times": min(b["error"] / a["error"] for a, b in zip(*found, strict=True)),
+            "errors": [[run["error"] for run in runs] for runs in found],
             "misfit_without": without["misfit"], "points": [runs[0]["some"] for runs in found]}  # fmt: skip
 
 
@@ -66,6 +70,11 @@ def _draw(measured: Measured, axes: Any) -> None:
     axes.legend()
 
 
+def _nearer(measured: Measured, seeds: int) -> Effects:
+    with_gap, without = measured["errors"]
+    yield ratio("error of the map over that without the gap", with_gap, without, "<")
+
+
 GAUSSIANS = Claim(
     name="gaussian-pair",
     statement="With the Monge gap in the loss a network learns the best map between two normal distributions; without "
@@ -73,8 +82,8 @@ GAUSSIANS = Claim(
     refuted_by="an error above 5% of the variance, or less than 20 times below that without the gap.",
     kind="comparison",
     source="the experiments on synthetic data",
-    tolerance="Regression baselines.",
-    seeds={Scale.SMOKE: 1, Scale.SMALL: 2, Scale.FULL: 3},
+    tolerance="Regression baselines. Both trainings have the same settings, apart from λ.",
+    seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 10},
     build=_gaussians,
     measure=_measure,
     method={"strength": 1.0},
@@ -83,6 +92,7 @@ GAUSSIANS = Claim(
     judge=_judge,
     draw=_draw,
     precision=32,
+    effects=_nearer,
 )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import jax.numpy as jnp
@@ -11,6 +12,8 @@ from jaxtyping import Array, Float
 from ...problems.digits import digits
 from ...transport import costs, sinkhorn, sinkhorn_newton_sparse
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
+from ..effects import Effects, ratio
+from ..seeds import shifted
 
 __all__ = ["CLAIMS"]
 
@@ -18,20 +21,21 @@ TOLERANCE = 1e-8
 NEWTON = 15  # the most Newton steps that the claims allow
 
 
-def _instance(cost: Array, a: Any, b: Any, eta: float, updates: int, kept: float, times: int) -> Built:
-    """A problem, and the error of Sinkhorn's algorithm after `times` as many steps as the method may take."""
+def _instances(problems: list[tuple[Array, Any, Any]], eta: float, updates: int, kept: float, times: int) -> Built:
+    """Problems of a cost and two marginals, and Sinkhorn's algorithm on each for `times` the method's steps."""
     most = times * (updates + NEWTON)
-    alone = float(sinkhorn(costs(cost), a, b, eta=eta, tolerance=TOLERANCE, steps=most).marginal_error)
-    given = {"cost": cost, "a": a, "b": b, "eta": eta, "warm_up": updates, "density": kept / len(cost)}
-    return {**given, "alone": alone, "most": most}, [Check("least weight", float(min(a.min(), b.min())), ">=", 1e-9)]
+    alone = [sinkhorn(costs(cost), a, b, eta=eta, tolerance=TOLERANCE, steps=most) for cost, a, b in problems]
+    given = {"problems": problems, "eta": eta, "warm_up": updates, "density": kept / len(problems[0][0])}
+    least = min(float(min(a.min(), b.min())) for _, a, b in problems)
+    return {**given, "alone": alone}, [Check("least weight", least, ">=", 1e-9)]
 
 
 def _random(scale: Scale, seeds: int) -> Built:
     """Random assignment: costs uniform between 0 and 1."""
     n = {Scale.SMOKE: 200, Scale.SMALL: 500, Scale.FULL: 1000}[scale]
-    cost = jnp.asarray(np.random.default_rng(0).random((n, n)))
     same = np.full(n, 1 / n)
-    return _instance(cost, same, same, 1200.0, 20, 15, 100)
+    drawn = [jnp.asarray(np.random.default_rng(shifted(seed)).random((n, n))) for seed in range(seeds)]
+    return _instances([(cost, same, same) for cost in drawn], 1200.0, 20, 15, 100)
 
 
 def _image(pixels: Float[np.ndarray, "8 8"], repeats: int) -> Float[np.ndarray, " n"]:
@@ -41,30 +45,46 @@ def _image(pixels: Float[np.ndarray, "8 8"], repeats: int) -> Float[np.ndarray, 
 
 
 def _images(scale: Scale, seeds: int) -> Built:
-    """Two digits, and the sum of the distances along both axes between their pixels."""
+    """Random pairs of digits, and the sum of the distances along both axes between their pixels."""
     images, _ = digits()
     repeats = {Scale.SMOKE: 2, Scale.SMALL: 3, Scale.FULL: 4}[scale]
-    one, other = (_image(np.asarray(images[i], np.float64).reshape(8, 8), repeats) for i in (0, 1))
+    pairs = [np.random.default_rng(shifted(seed)).choice(len(images), 2, replace=False) for seed in range(seeds)]
+    marginals = [[_image(np.asarray(images[i], np.float64).reshape(8, 8), repeats) for i in pair] for pair in pairs]
     places = np.stack(np.meshgrid(np.arange(8 * repeats), np.arange(8 * repeats)), axis=-1).reshape(-1, 2)
     cost = np.abs(places[:, None] - places).sum(axis=-1)
-    return _instance(jnp.asarray(cost / cost.max()), one, other, 200.0, 200, 40, 5)
+    return _instances([(jnp.asarray(cost / cost.max()), a, b) for a, b in marginals], 200.0, 200, 40, 12)
 
 
-def _measure(track: Track, alone: float, most: int, **method: Any) -> Measured:
-    plan = sinkhorn_newton_sparse(tolerance=TOLERANCE, **method)
-    return {
-        "newton": int(plan.newton_steps),
-        "products": int(plan.products),
-        "errors": [float(error) for error in plan.errors],
-        "sinkhorn_steps": most,
-        "sinkhorn_error": alone,
-    }
+def _measure(track: Track, problems: Any, alone: Any, **method: Any) -> Measured:
+    """The numbers of each problem; those of the first also by themselves, for the picture."""
+    runs = []
+    for (cost, a, b), plain in zip(track(problems, "problems"), alone, strict=True):
+        plan = sinkhorn_newton_sparse(cost=cost, a=a, b=b, tolerance=TOLERANCE, **method)
+        runs.append(
+            {
+                "newton": int(plan.newton_steps),
+                "steps": method["warm_up"] + int(plan.newton_steps) if plan.errors[-1] <= TOLERANCE else math.inf,
+                "products": int(plan.products),
+                "errors": [float(error) for error in plan.errors],
+                "sinkhorn_steps": int(plain.steps),
+                "sinkhorn_error": float(plain.marginal_error),
+            }
+        )
+    return {**runs[0], "runs": runs}
 
 
 def _judge(measured: Measured) -> Checks:
-    yield Check("marginal error", measured["errors"][-1], "<=", TOLERANCE)
-    yield Check("Newton steps", measured["newton"], "<=", NEWTON)
-    yield Check("error of Sinkhorn's steps alone", measured["sinkhorn_error"], ">=", 10 * TOLERANCE)
+    runs = measured["runs"]
+    yield Check("largest marginal error", max(run["errors"][-1] for run in runs), "<=", TOLERANCE)
+    yield Check("most Newton steps", max(run["newton"] for run in runs), "<=", NEWTON)
+    yield Check(
+        "least error of Sinkhorn's steps alone", min(run["sinkhorn_error"] for run in runs), ">=", 10 * TOLERANCE
+    )
+
+
+def _fewer_steps(measured: Measured, seeds: int) -> Effects:
+    theirs, ours = ([run[name] for run in measured["runs"]] for name in ("sinkhorn_steps", "steps"))
+    yield ratio("steps of Sinkhorn's algorithm, at least, over all steps of the method", theirs, ours, ">", 10.0)
 
 
 def _draw(measured: Measured, axes: Any) -> None:
@@ -76,7 +96,7 @@ def _draw(measured: Measured, axes: Any) -> None:
     axes.legend()
 
 
-def _claim(name: str, build: Any, what: str, factor: str, tolerance: str) -> Claim:
+def _claim(name: str, build: Any, what: str, factor: str) -> Claim:
     return Claim(
         name=name,
         statement=f"{what}: a few sparse Newton steps after Sinkhorn's reach full precision in {factor} fewer steps.",
@@ -84,30 +104,20 @@ def _claim(name: str, build: Any, what: str, factor: str, tolerance: str) -> Cla
         f"after {factor} as many steps.",
         kind="comparison",
         source="the abstract, and the experiments on random assignment and on images",
-        tolerance=tolerance,
+        tolerance="The effect must be at least one order of magnitude; Sinkhorn's algorithm, which has no setting to "
+        "tune, is stopped at its budget. The thresholds are regression baselines.",
+        seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 20},
         build=build,
         measure=_measure,
         control={"density": 1e-9},
         differs="the system without the entries of the plan: its diagonal alone",
         judge=_judge,
         draw=_draw,
+        effects=_fewer_steps,
     )
 
 
-RANDOM = _claim(
-    "random-assignment",
-    _random,
-    "On random costs",
-    "100 times",
-    "Regression baselines. The error of Sinkhorn's algorithm must be 10 times the tolerance, so that it is not just "
-    "about to end.",
-)
-IMAGES = _claim(
-    "images",
-    _images,
-    "Between the pixels of two images",
-    "5 times",
-    "Regression baselines.",
-)
+RANDOM = _claim("random-assignment", _random, "On random costs", "100 times")
+IMAGES = _claim("images", _images, "Between the pixels of two images", "12 times")
 
 CLAIMS = (RANDOM, IMAGES)
