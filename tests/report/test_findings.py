@@ -10,11 +10,12 @@ import pytest
 
 from fallline.claims.claim import Check, Claim, Scale, run
 from fallline.claims.evidence import evidence
-from fallline.claims.registry import Headline, catalog
+from fallline.claims.registry import catalog
 from fallline.report import findings
 from fallline.report.findings import check_in_words, figure_of, write_findings
 
-ROW = dataclasses.replace(catalog()["diffgrad"], headline=Headline())
+ROW = catalog()["diffgrad"]
+ROW = dataclasses.replace(ROW, headline=dataclasses.replace(ROW.headline, claims=()))
 
 
 def claim(name, value, **options):
