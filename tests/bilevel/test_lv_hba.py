@@ -85,7 +85,7 @@ def test_finds_the_known_answer_and_warns_at_the_limit(x64):
 def test_a_constraint_may_be_a_function(x64):
     half = HalfSpace(NORMAL, 0.4)
     given = CoupledBilevel(upper, lower, half, constraint=lambda x, y: UNIT @ jnp.concatenate([x, y]) - SIDE)
-    runs = [fl.minimize(p, (X0, Y0), lv_hba(), steps=30) for p in (given, CoupledBilevel(upper, lower, half))]
+    runs = [fl.minimize(p, (X0, Y0), lv_hba(0.05), steps=30) for p in (given, CoupledBilevel(upper, lower, half))]
     np.testing.assert_allclose(runs[0].x, runs[1].x, rtol=1e-10)
 
 
@@ -113,3 +113,20 @@ def test_bad_input_is_refused(x64, run, message):
     with pytest.raises(fl.InputError) as refusal:
         run()
     assert str(refusal.value).startswith(message)
+
+
+@pytest.mark.slow
+def test_the_defaults_succeed_in_other_units_and_only_at_the_answer():
+    def plain(a):
+        return (a - 2020) / 30
+
+    problem = CoupledBilevel(
+        lambda x, y: (plain(x) - 1) ** 2 + (plain(y) - 2) ** 2,
+        lambda x, y: (plain(y) - 2 * plain(x)) ** 2,
+        HalfSpace([-1.0, 1.0], 0.0),
+    )
+    start = np.array(2110.0, "f"), np.array(2020.0, "f")
+    found, slow = (fl.minimize(problem, start, solver, steps=20_000) for solver in (lv_hba(), lv_hba(0.05)))
+    np.testing.assert_allclose(plain(np.array(found.x)), 1.5, atol=0.01)
+    assert found.success
+    assert abs(plain(slow.x[0]) - 1.5) > 0.2 and not slow.success

@@ -34,7 +34,7 @@ def test_points_with_the_same_key_share_a_sample(problem, x32):
 
 @pytest.mark.slow
 def test_a_simulation_in_numpy_runs_as_one_in_jax_does(x64):
-    solver, runs = consensus_based_optimization(particles=10), []
+    solver, runs = consensus_based_optimization(particles=10, spread=1.0), []
     for problem in (simulator(lambda x: (x**2).sum()), simulator(lambda x: np.sum(x**2), numpy=True)):
         runs.append(fl.minimize(problem, np.ones(2), solver, steps=20, key=0))
     np.testing.assert_allclose(runs[0].x, runs[1].x, rtol=1e-12)

@@ -47,10 +47,7 @@ def test_the_defaults_find_a_penalty_as_good_as_a_search(name, variant):
     found = fl.minimize(problem, (np.array(-2, "f"), np.zeros(4, "f")[axis]), SOLVERS[name](), key=0)
     error_found = held_out_error(rows, np.exp(float(found.x[0])))
     assert max(error_found, found.value) < 1.03 * least
-    # In uneven units that is a local minimum, and a far smaller penalty is better.
-    # The run of many blocks is still falling slowly at its step limit, and says so.
-    is_local, is_slow = variant.name == "factors to 1e3", name == "multi_block_bilevel"
-    check(variant, lambda: found, lambda _: True, only_flagged=is_local, needs_tuning=is_slow)
+    check(variant, lambda: found, lambda _: True)
 
 
 @pytest.mark.parametrize("variant", VARIANTS, ids=str)
@@ -80,7 +77,6 @@ def test_lv_hba(variant):
         variant,
         lambda: fl.minimize(problem, (np.array(shift), np.array(shift)), fb.lv_hba(), steps=20_000),
         lambda found: np.allclose(variant.restore(np.array(found.x)), 1, atol=0.1),
-        needs_tuning=True,
     )
 
 

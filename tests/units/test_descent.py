@@ -1,6 +1,6 @@
 """A regression by each update rule that `minimize` runs on the user's own loss: against least squares in NumPy.
 
-These rules take their steps in the user's units, as in their papers. They must not call a wrong answer converged.
+A step size from the user has the user's units, as in the papers. No rule may call a wrong answer converged.
 """
 
 import functools
@@ -60,11 +60,21 @@ def in_a_box(rows):
     return by_values(rows, Box(-reach, reach))
 
 
-# Those that reach their tolerance on the plain table.
-CONVERGING = {
-    "perturbed_gradient_descent": (whole, descent.perturbed_gradient_descent(0.3)),
+# Those whose defaults are measured from the problem.
+MEASURED = {
     "adadagrad": (batched, descent.adadagrad(replace=False)),
     "rapgrad_rapdual": (whole, descent.rapgrad_rapdual()),
+    "diffgrad": (whole, fl.optimizer(descent.diffgrad())),
+    "m_fac": (whole, fl.optimizer(descent.m_fac())),
+    "adaptive_saddle_escape": (whole, fl.optimizer(descent.adaptive_saddle_escape())),
+    "curvature_learner": (whole, fl.optimizer(descent.curvature_learner())),
+    "consensus_based_optimization": (by_values, blackbox.consensus_based_optimization()),
+    "consensus_hopping": (by_values, blackbox.consensus_hopping()),
+    "zeroth_order_cubic_newton": (by_values, blackbox.zeroth_order_cubic_newton()),
+}
+# With a step size from the user, these reach their tolerance on the plain table.
+CONVERGING = {
+    "perturbed_gradient_descent": (whole, descent.perturbed_gradient_descent(0.3)),
     "target_surrogate": (by_targets, descent.target_surrogate(1.0)),
     "adagrad": (whole, fl.optimizer(descent.adagrad(1.0))),
     "adagrad_norm": (whole, fl.optimizer(descent.adagrad_norm(1.0))),
@@ -73,10 +83,6 @@ CONVERGING = {
 }
 ESCAPE = {"gradient_threshold": 0.01, "radius": 0.1, "distance": 0.5}
 OTHERS = {
-    "diffgrad": (whole, fl.optimizer(descent.diffgrad())),
-    "m_fac": (whole, fl.optimizer(descent.m_fac())),
-    "adaptive_saddle_escape": (whole, fl.optimizer(descent.adaptive_saddle_escape())),
-    "curvature_learner": (whole, fl.optimizer(descent.curvature_learner())),
     "last_iterate": (batched, fl.optimizer(descent.last_iterate(0.5, steps=600))),
     "sgld": (batched, fl.optimizer(inference.sgld(0.1, noise=0.01))),
     "sghmc": (batched, fl.optimizer(inference.sghmc(0.01, noise=0.01))),
@@ -85,14 +91,12 @@ OTHERS = {
     "double_squeeze": (sharded, fd.double_squeeze(0.1)),
     "sign_sgd_majority_vote": (sharded, fd.sign_sgd_majority_vote(0.01)),
     "byzantine_pgd": (sharded, fd.byzantine_pgd(0.1, fd.Median(), **ESCAPE)),
-    "consensus_based_optimization": (by_values, blackbox.consensus_based_optimization()),
-    "consensus_hopping": (by_values, blackbox.consensus_hopping()),
-    "zeroth_order_cubic_newton": (by_values, blackbox.zeroth_order_cubic_newton()),
     "zeroth_order_sgd": (by_values, blackbox.zeroth_order_sgd(0.05)),
     "truncated_zeroth_order_sgd": (by_values, blackbox.truncated_zeroth_order_sgd(0.05, 4)),
     "projected_zeroth_order_cg": (in_a_box, blackbox.projected_zeroth_order_cg(0.05)),
     "accelerated_zeroth_order_cg": (in_a_box, blackbox.accelerated_zeroth_order_cg(0.05)),
 }
+RULES = MEASURED | CONVERGING | OTHERS
 ALWAYS = "perturbed_gradient_descent", "adadagrad"  # what `minimize` says of a run is the same for all
 
 
@@ -103,17 +107,17 @@ def is_least(variant, run):
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[] if name in ALWAYS else [pytest.mark.release]) for name in CONVERGING | OTHERS]
+    "name", [pytest.param(name, marks=[] if name in ALWAYS else [pytest.mark.release]) for name in RULES]
 )
 def test_a_regression(name):
-    problem, solver = (CONVERGING | OTHERS)[name]
-    steps = 150 if name in ("rapgrad_rapdual", "target_surrogate") else 600  # these two have inner loops
+    problem, solver = RULES[name]
+    steps = {"rapgrad_rapdual": None, "target_surrogate": 150}.get(name, 600)
     for variant in VARIANTS if name == ALWAYS[0] else FEW:
         check(
             variant,
             lambda v=variant: fl.minimize(problem(v.given(TABLE)), np.zeros(4), solver, steps=steps, key=0),
             functools.partial(is_least, variant),
-            only_flagged=True,
+            only_flagged=name not in MEASURED,
             needs_tuning=name in OTHERS,
         )
 

@@ -58,12 +58,15 @@ from ..core.errors import InputError, check_count, check_positive, is_traced
 from ..core.problem import Problem
 from ..core.solver import Solver, State
 from ..core.stopping import StoppingRule
+from ..parts.tuning.tuned import Default
 from .metric import REFRESH, STAGES, Metric, measured, preconditioned, refreshed, steepness_in
 from .problem import POWERS, along, curvature, descend
 from .recursive_momentum import storm
+from .tuning import with_measured_step
 
 __all__ = ["bilevel_penalty", "bilevel_penalty_single_loop"]
 
+_STEP, _SINGLE_STEP = Default(0.02), Default(0.01)
 _ROUNDING = 4  # machine epsilons, relative to ‖y‖ and ‖z‖ times the curvature
 _LOOSEST = 1000  # tolerances, beyond which rounding excuses nothing: one steep coordinate would excuse all others
 
@@ -91,6 +94,9 @@ class _Penalty(Solver):
 
     def stopping(self) -> StoppingRule | None:
         return None  # `done` tests the gradient of ψ_σ
+
+    def tuned(self, problem: Any, x: PyTree) -> Solver:
+        return with_measured_step(self, problem, x)
 
     def begin(self, problem: Any, x: PyTree, pull: Any = 0.0) -> dict[str, Any]:
         """The fields of a state that both loops have."""
@@ -269,7 +275,7 @@ def _slopes(problem: Any, point: tuple[PyTree, PyTree, PyTree], upper: PyTree, l
 
 
 def bilevel_penalty(
-    step_size: float = 0.02,
+    step_size: float = _STEP,
     *,
     sigma: float = 0.5,
     decay: float = 1 / 3,
@@ -282,7 +288,8 @@ def bilevel_penalty(
     """The penalty method with a double loop (Kwon et al. 2024, Algorithm 1), for a `Bilevel` problem.
 
     **Arguments:**
-    - `step_size`: α, of x.
+    - `step_size`: α, of x. On a small problem `minimize` divides the default by the curvature, and begins with a line
+      search (`bilevel.tuning`).
     - `sigma`, `decay`: σ_k = `sigma` (k + 1)^−`decay`; 0 keeps it constant, and then the answer is off by about σ.
       σ has the unit of g over that of f: scale both to order 1.
     - `lower_steps`: T, of y and z for each step of x.
@@ -322,7 +329,7 @@ def bilevel_penalty(
 
 
 def bilevel_penalty_single_loop(
-    step_size: float = 0.01,
+    step_size: float = _SINGLE_STEP,
     *,
     sigma: float = 0.5,
     decay: float = 1 / 3,

@@ -17,9 +17,13 @@ from ..core import trees
 from ..core.calls import Calls
 from ..core.errors import InputError, guard
 from ..parts.prox import Prox
+from .metric import MOST, NEWTON, STAGES, stage
+from .polyhedra import Linear, active_set
 from .problem import Bilevel, check_set, pair
 
 __all__ = ["CoupledBilevel"]
+
+_SOLVED = 1e-5  # the share of the lower value that a further Newton step may be worth
 
 
 class CoupledBilevel(Bilevel):
@@ -89,6 +93,15 @@ class CoupledBilevel(Bilevel):
         distance = trees.norm(jax.tree.map(jnp.subtract, x, self.both(x, 1.0)))
         return {"value": self.value(x), "infeasibility": distance}
 
+    def reduced(self, x: PyTree) -> tuple[Callable[[PyTree], Array] | None, PyTree]:
+        """As for `Bilevel`. The function is None unless y is small, and all constraints are linear and involve it."""
+        outer, y = pair(x)
+        if not isinstance(self.both, Linear) or self.constraint is not None or self.y_set is not None:
+            return None, outer
+        if trees.flat_size(y) > MOST or not np.asarray(self.both.matrix)[:, trees.flat_size(outer) :].any(axis=1).all():
+            return None, outer
+        return jax.tree_util.Partial(_reduced_value, self, (outer, y)), outer
+
     def check(self, x: PyTree) -> None:
         super().check(x)
         outer, y = pair(x)
@@ -96,3 +109,38 @@ class CoupledBilevel(Bilevel):
         found = guard("constraint", "a function", lambda: jax.eval_shape(self.excess, outer, y))
         if not jnp.issubdtype(found.dtype, jnp.floating):
             raise InputError("constraint", f"a function returning {trees.describe(found)}", "an array of real numbers")
+
+
+def _solved(problem: Any, x: PyTree, near: PyTree) -> tuple[PyTree, Bool[Array, " l"], Bool[Array, ""]]:
+    """y*(x) by Newton steps, projected in the metric of g; the active rows; whether it is a strict minimum."""
+    columns, dtype = problem.both.matrix[:, trees.flat_size(x) :], trees.real_dtype(near)
+
+    def gradient(y: PyTree) -> PyTree:
+        return jax.grad(problem.total_lower, 1)(x, y)
+
+    def step(carry: tuple[Array, Array], is_due: Array) -> Any:
+        y = trees.unflatten(carry[0], near)
+        root, values = stage(gradient, y, carry[1])
+        free, rows = -trees.flatten(gradient(y)) @ root, columns @ root
+        norms = jnp.linalg.norm(rows, axis=1)
+        rows, excess = rows / norms[:, None], (problem.excess(x, y) + rows @ free) / norms
+        floor = 8 * jnp.finfo(dtype).eps * jnp.abs(excess).max()
+        multipliers = active_set(rows @ rows.T, excess, jnp.asarray(problem.equal), floor)
+        move = free - multipliers @ rows
+        left = jnp.where(jnp.all(jnp.abs(values - 1) < 0.5), move @ move / 2, jnp.inf)
+        return (jnp.where(is_due, carry[0] + root @ move, carry[0]), root), (multipliers, left)
+
+    start = trees.flatten(near), jnp.eye(trees.flat_size(near), dtype=dtype)
+    with jax.default_matmul_precision("highest"):
+        (flat, _), (multipliers, left) = jax.lax.scan(step, start, jnp.arange(STAGES + NEWTON) >= STAGES)
+    y = trees.unflatten(flat, near)
+    is_solved = left[-1] <= _SOLVED * (jnp.abs(problem.total_lower(x, y)) + _SOLVED)
+    return y, (multipliers[-1] > 0) | problem.equal, is_solved
+
+
+def _reduced_value(problem: Any, near: tuple[PyTree, PyTree], x: PyTree) -> Float[Array, ""]:
+    """−∞ where y is not solved or other constraints are active: a search by values cannot follow a kink or an edge."""
+    both = jax.tree.map(lambda *parts: jnp.stack(parts), near[0], x)
+    y, active, is_solved = jax.vmap(lambda x: _solved(problem, x, near[1]))(both)
+    value = problem.value((x, jax.tree.map(lambda a: a[1], y)))
+    return jnp.where(is_solved.all() & jnp.all(active[0] == active[1]), value, -jnp.inf)

@@ -49,10 +49,13 @@ from ..core.calls import Calls, strong
 from ..core.errors import InputError, check_positive, is_traced, warn
 from ..core.solver import Solver, State
 from ..core.stopping import StoppingRule
+from ..parts.tuning.tuned import Default, are_defaults
 from .problem import descend
+from .tuning import in_its_unit
 
 __all__ = ["lv_hba"]
 
+_STEP, _INNER_STEP, _MULTIPLIER_STEP, _PROXIMITY, _MULTIPLIER_PROXIMITY = map(Default, (0.05, 0.1, 0.1, 10.0, 1.0))
 _LOWER = Calls(lagrangian_gradient=1)
 
 
@@ -88,6 +91,11 @@ class LvHba(Solver):
 
     def stopping(self) -> StoppingRule | None:
         return None  # `done` tests how far the last step moved
+
+    def tuned(self, problem: Any, x: PyTree) -> Solver:
+        steps = self.step_size, self.inner_step_size, self.multiplier_step_size
+        is_free = are_defaults(*steps, self.proximity, self.multiplier_proximity) and self.limit == math.inf
+        return in_its_unit(self, problem, x) if is_free else self
 
     def init(self, problem: Any, x: PyTree, *, key: Array | None) -> LvHbaState:
         x = problem.both(x, 1.0)
@@ -144,12 +152,12 @@ def _warn(reached: Any) -> None:
 
 
 def lv_hba(
-    step_size: float = 0.05,
+    step_size: float = _STEP,
     *,
-    inner_step_size: float = 0.1,
-    multiplier_step_size: float = 0.1,
-    proximity: float = 10.0,
-    multiplier_proximity: float = 1.0,
+    inner_step_size: float = _INNER_STEP,
+    multiplier_step_size: float = _MULTIPLIER_STEP,
+    proximity: float = _PROXIMITY,
+    multiplier_proximity: float = _MULTIPLIER_PROXIMITY,
     penalty: float = 5.0,
     growth: float = 0.3,
     limit: float = math.inf,
@@ -166,6 +174,8 @@ def lv_hba(
       cannot show that: there it continues to the step limit.
 
     A step takes 1 gradient of f, 3 of g and h, and a projection onto C. The state has `moved` and `multipliers`.
+    With linear constraints and without step sizes, proximities, `limit` and `y_set`, `minimize` measures a unit for the
+    pair from its curvature; `moved` and `tolerance` are then in that unit.
 
     **Returns:** a solver for `minimize`.
 

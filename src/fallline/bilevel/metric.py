@@ -16,11 +16,23 @@ from jaxtyping import Array, Bool, Float, PyTree
 
 from ..core import trees
 
-__all__ = ["MOST", "REFRESH", "STAGES", "Metric", "measured", "preconditioned", "refreshed", "solved", "steepness_in"]
+__all__ = [
+    "NEWTON",
+    "stage",
+    "MOST",
+    "REFRESH",
+    "STAGES",
+    "Metric",
+    "measured",
+    "preconditioned",
+    "refreshed",
+    "solved",
+    "steepness_in",
+]
 
 STAGES = 4  # Hessians at the start, each of as many products as y has numbers
 REFRESH = 10  # steps between two further ones
-_NEWTON = 6  # steps towards the solution of the lower level
+NEWTON = 6  # steps towards the solution of the lower level
 MOST = 64  # numbers in y
 _CONDITION = 300.0  # from which P is used
 
@@ -38,7 +50,7 @@ def _product(a: Array, b: Array) -> Array:
     return jnp.matmul(a, b, precision="highest")
 
 
-def _stage(gradient: Gradient, y: PyTree, root: Array) -> tuple[Array, Array]:
+def stage(gradient: Gradient, y: PyTree, root: Array) -> tuple[Array, Array]:
     """A better P; and the eigenvalues of Pᵀ H P for the given one, scaled to a diagonal of ±1."""
 
     def column(v: Array) -> Array:
@@ -55,7 +67,7 @@ def measured(gradient: Gradient, y: PyTree, is_wanted: Any = True) -> Metric | N
     if not 1 < (size := trees.flat_size(y)) <= MOST:
         return None
     identity = jnp.eye(size, dtype=trees.real_dtype(y))
-    root, values = jax.lax.scan(lambda root, _: _stage(gradient, y, root), identity, length=STAGES)
+    root, values = jax.lax.scan(lambda root, _: stage(gradient, y, root), identity, length=STAGES)
     # Where the Hessian is singular, the last stage still sees rounding errors in place of the identity.
     is_definite = jnp.isfinite(root).all() & jnp.all(jnp.abs(values[-1] - 1) < 0.1)
     lengths = jnp.linalg.norm(root, axis=1)
@@ -70,13 +82,13 @@ def solved(gradient: Gradient, y: PyTree) -> tuple[PyTree, Float[Array, ""]]:
 
     def step(carry: tuple[Array, Array], is_due: Array) -> tuple[tuple[Array, Array], Array]:
         here = trees.unflatten(carry[0], y)
-        root, values = _stage(gradient, here, carry[1])
+        root, values = stage(gradient, here, carry[1])
         slope = _product(root.T, trees.flatten(gradient(here)))
         gain = jnp.where(jnp.all(jnp.abs(values - 1) < 0.5), slope @ slope / 2, jnp.inf)
         return (jnp.where(is_due, carry[0] - _product(root, slope), carry[0]), root), gain
 
     start = trees.flatten(y), jnp.eye(trees.flat_size(y), dtype=trees.real_dtype(y))
-    (flat, _), gains = jax.lax.scan(step, start, jnp.arange(STAGES + _NEWTON) >= STAGES)
+    (flat, _), gains = jax.lax.scan(step, start, jnp.arange(STAGES + NEWTON) >= STAGES)
     return trees.unflatten(flat, y), gains[-1]
 
 
@@ -86,7 +98,7 @@ def refreshed(metric: Metric | None, gradient: Gradient, y: PyTree, is_due: Any)
         return None, 0
 
     def again() -> Array:
-        root, values = _stage(gradient, y, metric.root)
+        root, values = stage(gradient, y, metric.root)
         return jnp.where(jnp.isfinite(root).all() & (values[0] > 0), root, metric.root)
 
     is_due &= metric.is_used

@@ -52,12 +52,15 @@ from ..core.calls import Calls, strong
 from ..core.errors import InputError, check_count, check_flag, check_nonnegative, check_positive, is_traced
 from ..core.solver import Solver, State
 from ..core.stopping import StoppingRule
+from ..parts.tuning.tuned import Default
 from .metric import REFRESH, STAGES, Metric, measured, preconditioned, refreshed, steepness_in
 from .problem import POWERS, curvature, descend
 from .recursive_momentum import msvr, storm
+from .tuning import with_measured_step
 
 __all__ = ["multi_block_bilevel"]
 
+_STEP = Default(0.02)
 _MOST = 500  # numbers in a y_i of version 1
 
 
@@ -108,6 +111,9 @@ class MultiBlockBilevel(Solver):
 
     def stopping(self) -> StoppingRule | None:
         return None  # the gradient is only estimated
+
+    def tuned(self, problem: Any, x: PyTree) -> Solver:
+        return with_measured_step(self, problem, x)
 
     def drawn(self, problem: Any) -> int:
         """I."""
@@ -290,7 +296,7 @@ def _at_least(matrices: Float[Array, "I d d"], smallest: Array) -> Float[Array, 
 
 
 def multi_block_bilevel(
-    step_size: float = 0.02,
+    step_size: float = _STEP,
     *,
     blocks: int | None = None,
     weight: float = 0.5,
@@ -304,7 +310,8 @@ def multi_block_bilevel(
     """BSVRB (Hu et al. 2023) for `BilevelBlocks`; needs a PRNG `key`.
 
     **Arguments:**
-    - `step_size`: η.
+    - `step_size`: η. On a small problem `minimize` divides the default by the curvature, and begins with a line search
+      (`bilevel.tuning`).
     - `blocks`: I, drawn in each step; a tenth of them by default.
     - `weight`, `gamma`: α in (0, 1) and γ, of the estimates of a block. γ is 1 − α by default; 0 gives moving
       averages.

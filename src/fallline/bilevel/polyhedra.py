@@ -35,7 +35,7 @@ _ROUNDING = 8  # machine epsilons, relative to the sizes of point and offsets, t
 _CHANGES = 10  # of the active set, for each row, after which the set is taken to be empty
 
 
-class _Linear(Prox):
+class Linear(Prox):
     """Rows a_i and offsets b_i, of which the last `equations` are equations."""
 
     matrix: Float[Array, "m n"]
@@ -76,7 +76,7 @@ class _Linear(Prox):
         return self.project(v)
 
 
-class HalfSpace(_Linear):
+class HalfSpace(Linear):
     """The points with ⟨a, v⟩ ≤ b. `normal` is a pytree like the points, or one vector.
 
     **Raises:** `InputError` for a normal that is 0 or not finite, and an offset that is no number.
@@ -93,7 +93,7 @@ class HalfSpace(_Linear):
         return jnp.maximum(self.excess(v), 0)
 
 
-class Affine(_Linear):
+class Affine(Linear):
     """The points with A v = b.
 
     **Arguments:** `matrix` — of shape (equations, numbers in a point); `offset` — a number for each equation.
@@ -109,7 +109,7 @@ class Affine(_Linear):
         return self.excess(v)
 
 
-class Polyhedron(_Linear):
+class Polyhedron(Linear):
     """The points with A v ≤ b and, where they are given, C v = d.
 
     **Arguments:** `matrix`, `offset` — A and b; `equal`, `equal_to` — C and d.
@@ -136,10 +136,10 @@ class Polyhedron(_Linear):
         gram = jnp.matmul(matrix, matrix.T, precision="highest")
         excess = self.excess(v)
         floor = _ROUNDING * jnp.finfo(excess.dtype).eps * (trees.norm(v) + jnp.max(jnp.abs(self.offset)))
-        return _active_set(gram, excess, jnp.asarray(self.equal), floor)
+        return active_set(gram, excess, jnp.asarray(self.equal), floor)
 
 
-def _active_set(
+def active_set(
     gram: Float[Array, "m m"], excess: Float[Array, " m"], equal: Bool[Array, " m"], floor: Array
 ) -> Float[Array, " m"]:
     """The λ with which v − Aᵀλ is the projection; NaN where the set is empty.

@@ -40,6 +40,7 @@ fewer in a curved valley. With isotropic noise and (d − 2)σ² > 2λ the cloud
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from typing import Any, ClassVar
 
@@ -54,9 +55,14 @@ from ..core.errors import InputError, check_count, check_flag, check_nonnegative
 from ..core.problem import Problem
 from ..core.solver import Solver, State
 from ..core.stopping import StoppingRule
+from ..parts.tuning.tuned import Default, are_defaults
+from ..parts.tuning.variables import Suits, Variables, in_suitable_variables
 from .problem import at_sample, nearest_allowed
 
 __all__ = ["consensus", "consensus_based_optimization", "consensus_hopping"]
+
+_SPREAD, _HOP, _ALPHA, _NO_COOLING = Default(1.0), Default(0.5), Default(100.0), Default(1.0)
+_COOLING = 0.99  # of the hops in a bowl, where there is no other minimum to find
 
 
 class CloudState(State):
@@ -102,6 +108,12 @@ class ConsensusBasedOptimization(_Cloud):
     @property
     def needs(self) -> frozenset[str]:  # type: ignore[override]
         return frozenset({"value"} if self.gradient_drift is None else {"value", "gradient"})
+
+    def tuned(self, problem: Problem, x: PyTree) -> Solver:
+        has_units = self.alpha != math.inf or self.largest_noise != math.inf or self.gradient_drift is not None
+        if has_units or not are_defaults(self.spread):
+            return self
+        return in_suitable_variables(Suits(distance=1.0, is_global=True), self, problem, x)
 
     def check(self, problem: Problem, x: PyTree) -> None:
         n = trees.flat_size(x)
@@ -151,6 +163,12 @@ class ConsensusHopping(_Cloud):
     cooling: Any
     particles: int = eqx.field(static=True)
 
+    def tuned(self, problem: Problem, x: PyTree) -> Solver:
+        if not are_defaults(self.spread, self.alpha):
+            return self
+        kind = _Cooled if are_defaults(self.cooling) else Variables
+        return in_suitable_variables(Suits(distance=2.0, is_global=True), self, problem, x, kind)
+
     def init(self, problem: Problem, x: PyTree, *, key: Any) -> HoppingState:
         spread, alpha = (jnp.asarray(a, trees.real_dtype(x)) for a in (self.spread, self.alpha))
         nothing = jax.tree.map(jnp.zeros_like, x)
@@ -169,6 +187,13 @@ class ConsensusHopping(_Cloud):
             spread=state.spread * self.cooling,
             alpha=state.alpha / self.cooling,
         )
+
+
+class _Cooled(Variables):
+    """Hops of a fixed length would never settle."""
+
+    def solver(self, solver: Any) -> Solver:
+        return dataclasses.replace(solver, cooling=_COOLING)
 
 
 def gather(
@@ -228,7 +253,7 @@ def consensus_based_optimization(
     step_size: float = 0.02,
     *,
     particles: int = 50,
-    spread: float = 1.0,
+    spread: float = _SPREAD,
     drift: float = 1.0,
     noise: float = 6.0,
     isotropic: bool = False,
@@ -252,7 +277,8 @@ def consensus_based_optimization(
 
     A step takes a value for each particle that moves, and one at the consensus. Particles stay in the problem's set, if
     it has a convex one (`simulator(fn, within=Box(0, 1))`). Nothing here can tell a global minimum from another one:
-    compare runs with several keys.
+    compare runs with several keys. Without `spread`, `alpha`, `largest_noise` and `gradient_drift`, `minimize` runs a
+    small problem that looks convex in measured variables.
 
     **Returns:** a solver for `minimize`.
 
@@ -292,14 +318,15 @@ def consensus_based_optimization(
 
 
 def consensus_hopping(
-    spread: float = 0.5, *, particles: int = 200, alpha: float = 100.0, cooling: float = 1.0
+    spread: float = _HOP, *, particles: int = 200, alpha: float = _ALPHA, cooling: float = _NO_COOLING
 ) -> ConsensusHopping:
     """Consensus hopping (Riedl et al. 2023): the particles are resampled around the last consensus; needs a PRNG `key`.
 
     **Arguments:** `spread` — σ̃, in the units of x; `cooling` — at most 1; σ̃ is multiplied, and α divided, by it at
     each step; `particles`, `alpha` — as for `consensus_based_optimization`.
 
-    `solution.state.implied_gradient` estimates the gradient at `x`, if `alpha` is finite.
+    `solution.state.implied_gradient` estimates the gradient at `x`, if `alpha` is finite. Without `spread` and `alpha`,
+    `minimize` runs a small problem that looks convex in measured variables, and then `cooling` is 0.99 by default.
 
     **Raises:** `InputError` for values out of range.
     """

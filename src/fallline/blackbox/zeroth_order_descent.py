@@ -41,12 +41,15 @@ from ..core.problem import Problem
 from ..core.solver import Solver, State
 from ..core.stopping import StoppingRule
 from ..parts.selection import threshold_of_largest
+from ..parts.tuning.tuned import Default, are_defaults
+from ..parts.tuning.variables import Suits, in_suitable_variables
 from .estimators import Differences, central_differences, check_estimator, forward_differences, spoiled
 from .problem import nearest_allowed
 
 __all__ = ["truncated_zeroth_order_sgd", "zeroth_order_cubic_newton", "zeroth_order_sgd"]
 
 _HALVINGS = 60
+_LIPSCHITZ = Default(1.0)
 _ONE, _MANY = forward_differences(1), central_differences(1000)
 
 
@@ -111,6 +114,11 @@ class ZerothOrderCubicNewton(_Unconstrained):
     hessian_lipschitz: Any
     estimator: Differences
     curvature: Differences
+
+    def tuned(self, problem: Problem, x: PyTree) -> Solver:
+        if are_defaults(self.hessian_lipschitz) and self.estimator.radius is None and self.curvature.radius is None:
+            return in_suitable_variables(Suits(distance=1.0, curvature=0.1), self, problem, x)
+        return self
 
     def step(self, problem: Problem, state: State, *, key: Any) -> State:
         slopes, bends = jax.random.split(key)
@@ -183,7 +191,7 @@ def truncated_zeroth_order_sgd(
 
 
 def zeroth_order_cubic_newton(
-    hessian_lipschitz: float = 1.0,
+    hessian_lipschitz: float = _LIPSCHITZ,
     *,
     estimator: Differences = _MANY,
     curvature: Differences = _MANY,
@@ -193,7 +201,8 @@ def zeroth_order_cubic_newton(
     It leaves strict saddles, and needs a PRNG `key`.
 
     **Arguments:** `hessian_lipschitz` — M, the Lipschitz constant of the Hessian; `estimator`, `curvature` — those of
-    the gradient and of the Hessian, which needs many more directions than there are variables.
+    the gradient and of the Hessian, which needs many more directions than there are variables. Without M and radii,
+    `minimize` runs a small problem in measured variables.
 
     **Raises:** `InputError` for values out of range.
     """

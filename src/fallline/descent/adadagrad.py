@@ -59,6 +59,8 @@ from ..core.errors import InputError, check_flag, check_nonnegative, check_posit
 from ..core.optimizer import Optimizer, optimizer
 from ..core.solver import Solver, State
 from ..parts.control import in_place
+from ..parts.tuning.tuned import Default, are_defaults
+from ..parts.tuning.variables import Suits, in_suitable_variables
 from .batch_size import (
     BatchSizeTest,
     Moments,
@@ -81,6 +83,8 @@ _ORDER, _OWN = (
 )  # folded into a step's key, for a permutation and for the optimizer's own random numbers
 
 _FIRST = 32  # examples of the first batch, if there are so many
+_RATE, _ACCUMULATOR = Default(1.0), Default(1e-2)
+_SUITS = Suits(distance=4.0)
 
 
 class AdaGradState(NamedTuple):
@@ -200,6 +204,11 @@ class AdAdaGrad(Solver):
             expected = "losses with forward derivatives, for an inner-product test"
             _check_traceable("problem", problem.label, lambda: forward.lower(x), expected)
 
+    def tuned(self, problem: Any, x: PyTree) -> Solver:
+        if not are_defaults(*map(self.update.numbers.get, ("learning_rate", "initial_accumulator"))):
+            return self
+        return in_suitable_variables(_SUITS, self, problem, x)
+
     def _traced_update(self, x: PyTree) -> PyTree:
         return self._moved(x, self.update.begin(x), x, jnp.zeros((), trees.real_dtype(x)), 2, jax.random.key(0))[0]
 
@@ -317,7 +326,7 @@ def adadagrad(
     test_interval: int = 1,
     replace: bool = True,
     update: Optimizer | optax.GradientTransformation | None = None,
-    initial_accumulator: float = 1e-2,
+    initial_accumulator: float = _ACCUMULATOR,
 ) -> AdAdaGrad:
     """AdAdaGradNorm (Lau, Liu and Kolar 2024), or any optimizer with adaptive batches; needs a PRNG `key`.
 
@@ -334,6 +343,8 @@ def adadagrad(
     - `update`: another optimizer in place of AdaGradNorm, its learning rate included: `optimizer(adagrad,
       learning_rate=0.05)`, `optax.adam(1e-3)`, `optax.chain(optax.scale_by_adam(), by_samples(schedule))`.
     - `initial_accumulator`: s₀ of AdaGradNorm.
+
+    Without `step_size`, `update` and `initial_accumulator`, `minimize` runs a small problem in measured variables.
 
     The state has `batch_size`, `samples` and `candidate`, which can be recorded. The default interval between records
     is n/m steps. With growing batches a run may take fewer steps than that, so set `every`.
@@ -365,7 +376,7 @@ def adadagrad(
         check_positive("initial_accumulator", initial_accumulator)
         if step_size is not None and not callable(step_size):
             check_positive("step_size", step_size)
-        rate = {"learning_rate": 1.0 if step_size is None else step_size}
+        rate = {"learning_rate": _RATE if step_size is None else step_size}
         rate, factory = ({"schedule": step_size}, _by_samples) if callable(step_size) else (rate, adagrad_norm)
         update = optimizer(factory, initial_accumulator=initial_accumulator, **rate)
     elif step_size is not None:

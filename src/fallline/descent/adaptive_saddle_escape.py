@@ -58,6 +58,8 @@ from ..core.errors import (
 )
 from ..core.inputs import as_arrays, as_floats
 from ..parts.linalg import least_singular_value
+from ..parts.tuning.tuned import Default, are_defaults, plain
+from ..parts.tuning.variables import Suits, tunable
 
 __all__ = [
     "Isotropy",
@@ -74,6 +76,8 @@ __all__ = [
 _BLOCKS = ("full", "leaf", "diag")
 _MOST_STATE = 2 * 2**30  # bytes of all matrices together
 _MOST_BURN_IN = 10_000
+_RATE, _EPS = Default(1e-3), Default(1e-8)
+_SUITS = Suits(distance=0.03, curvature=0.05)  # near the minimum ε then damps the steps to half of Newton's
 
 
 # ---- Algorithm 1: a preconditioner that the user knows ------------------------------------------------------
@@ -263,11 +267,11 @@ def _alternating(eta: Any, r: Any, t_thresh: Any) -> Callable[[Any], Array]:
 
 
 def adaptive_saddle_escape(
-    learning_rate: optax.ScalarOrSchedule = 1e-3,
+    learning_rate: optax.ScalarOrSchedule = _RATE,
     big_learning_rate: optax.ScalarOrSchedule | None = None,
     t_thresh: int = 100,
     beta: float | None = None,
-    eps: float = 1e-8,
+    eps: float = _EPS,
     burn_in: int | None = None,
     blocks: str = "full",
     *,
@@ -279,6 +283,8 @@ def adaptive_saddle_escape(
     - `learning_rate`: η; `big_learning_rate`: r, above η. Numbers, or schedules of the steps after the burn-in.
     - `t_thresh`: steps from one big step to the next, of order ln(…)/(η |λ_min|) at a saddle.
     - `beta`: by default 1 − η^(2/3); `burn_in`: by default ⌈ln 100 / (1 − β)⌉, at most 10,000.
+
+    Without learning rates and `eps`, `minimize` runs a small problem in measured variables.
 
     **Returns:** an Optax transformation.
 
@@ -299,6 +305,7 @@ def adaptive_saddle_escape(
     1.0
     ```
     """
+    is_tunable, learning_rate, eps = are_defaults(learning_rate, eps), plain(learning_rate), plain(eps)
     _check_steps({"learning_rate": learning_rate, "big_learning_rate": big_learning_rate}, t_thresh)
     if beta is None:
         if callable(learning_rate):
@@ -310,7 +317,8 @@ def adaptive_saddle_escape(
     wait: Any = balanced_burn_in(beta) if burn_in is None else burn_in
     estimate = scale_by_full_matrix_rms(beta, eps, wait, blocks, bias_correction=bias_correction)  # type: ignore[arg-type]
     if big_learning_rate is None and not callable(learning_rate):
-        return optax.chain(estimate, optax.scale_by_learning_rate(learning_rate))
+        update = optax.chain(estimate, optax.scale_by_learning_rate(learning_rate))
+        return tunable(update, _SUITS) if is_tunable else update
     big = learning_rate if big_learning_rate is None else big_learning_rate
     steps = _alternating(learning_rate, big, t_thresh)
 

@@ -45,12 +45,16 @@ from jaxtyping import Array, Float, PyTree
 from ..core import trees
 from ..core.errors import InputError, check_choice, check_fraction, check_nonnegative, check_positive, is_traced
 from ..parts.curvature import Quadrature, lanczos_quadrature
+from ..parts.tuning.tuned import Default, are_defaults, plain
+from ..parts.tuning.variables import Suits, tunable
 
 __all__ = ["CurvatureLearnerState", "PolyakPair", "curvature_learner", "edge_and_bulk", "polyak_pair", "refresh"]
 
 Product = Callable[[PyTree], PyTree]
 
 RULES = ("polyak", "inverse")
+_RATE = Default(0.01)
+_SUITS = Suits(distance=1.0, curvature=10.0)  # a tenth of Newton's step
 
 
 class PolyakPair(NamedTuple):
@@ -102,7 +106,7 @@ class CurvatureLearnerState(NamedTuple):
     trace: optax.Updates
 
 
-def curvature_learner(learning_rate: Any = 0.01, momentum: Any = 0.0) -> optax.GradientTransformation:
+def curvature_learner(learning_rate: Any = _RATE, momentum: Any = 0.0) -> optax.GradientTransformation:
     """Heavy-ball SGD with learning rate and momentum in its state, where `refresh` updates them.
 
         from fallline.parts.curvature import hessian
@@ -115,7 +119,8 @@ def curvature_learner(learning_rate: Any = 0.01, momentum: Any = 0.0) -> optax.G
             updates, state = update.update(grad(loss)(params, batch), state)
 
     **Arguments:** `learning_rate`, `momentum`: used until the first `refresh` (our choice, not the paper's). Only
-    `init` reads them, so changing them later by `optax.inject_hyperparams` has no effect.
+    `init` reads them, so changing them later by `optax.inject_hyperparams` has no effect. `minimize` does not call
+    `refresh`; without `learning_rate` it runs a small problem in measured variables.
 
     **Raises:** `InputError` for a negative rate, or a momentum outside [0, 1); in `init`, for parameters not real.
     """
@@ -127,7 +132,7 @@ def curvature_learner(learning_rate: Any = 0.01, momentum: Any = 0.0) -> optax.G
             if not trees.is_floating(leaf) or jnp.iscomplexobj(leaf):
                 raise InputError("params", trees.describe(leaf), "real floating arrays")
         dtype = trees.real_dtype(params)
-        rate, decay = jnp.asarray(learning_rate, dtype), jnp.asarray(momentum, dtype)
+        rate, decay = jnp.asarray(plain(learning_rate), dtype), jnp.asarray(momentum, dtype)
         trace = jax.tree.map(lambda a: jnp.zeros_like(a, jnp.promote_types(a.dtype, jnp.float32)), params)
         return CurvatureLearnerState(rate, decay, jnp.zeros((), dtype), jnp.zeros((), dtype), trace)
 
@@ -137,7 +142,8 @@ def curvature_learner(learning_rate: Any = 0.01, momentum: Any = 0.0) -> optax.G
         steps = jax.tree.map(lambda b: -state.learning_rate * b, trace)
         return trees.cast_like(steps, updates), state._replace(trace=trace)
 
-    return optax.GradientTransformation(init, update)
+    made = optax.GradientTransformation(init, update)
+    return tunable(made, _SUITS) if are_defaults(learning_rate) else made
 
 
 def refresh(

@@ -39,8 +39,13 @@ from jaxtyping import Array, Int, PyTree
 
 from ..core.errors import InputError, check_fraction, check_nonnegative, check_rate
 from ..core.trees import cast_like, describe
+from ..parts.tuning.tuned import Default, are_defaults, plain
+from ..parts.tuning.variables import Suits, tunable
 
 __all__ = ["diffgrad", "scale_by_diffgrad"]
+
+_RATE, _EPS = Default(1e-3), Default(1e-8)
+_SUITS = Suits(distance=0.04, curvature=25.0)  # gradients of order 1, which the friction needs
 
 Friction = Callable[[Array, Array], Array]
 
@@ -117,10 +122,10 @@ def _wide(leaf: Array) -> Any:
 
 
 def diffgrad(
-    learning_rate: optax.ScalarOrSchedule = 1e-3,
+    learning_rate: optax.ScalarOrSchedule = _RATE,
     b1: float = 0.9,
     b2: float = 0.999,
-    eps: float = 1e-8,
+    eps: float = _EPS,
     *,
     weight_decay: float = 0.0,
     friction: Friction | None = None,
@@ -130,6 +135,9 @@ def diffgrad(
     **Arguments:** `b1`, `b2`, `eps` and `friction` as for `scale_by_diffgrad`; `learning_rate` α, a number or a
     schedule; `weight_decay` adds that multiple of the parameters to the gradient, as the official code does. For
     decoupled decay chain `optax.add_decayed_weights` after `scale_by_diffgrad`.
+
+    Without `learning_rate`, `eps`, `weight_decay` and `friction`, `minimize` runs a small problem in measured
+    variables.
 
     **Returns:** an Optax transformation.
 
@@ -150,8 +158,9 @@ def diffgrad(
     check_nonnegative("weight_decay", weight_decay)
     # Without weight decay, `update` can be called without the parameters.
     decayed = not isinstance(weight_decay, float | int) or weight_decay > 0
-    return optax.chain(
+    update = optax.chain(
         optax.add_decayed_weights(weight_decay) if decayed else optax.identity(),
-        scale_by_diffgrad(b1, b2, eps, friction=friction),
-        optax.scale_by_learning_rate(learning_rate),
+        scale_by_diffgrad(b1, b2, plain(eps), friction=friction),
+        optax.scale_by_learning_rate(plain(learning_rate)),
     )
+    return tunable(update, _SUITS) if are_defaults(learning_rate, eps) and not decayed and friction is None else update

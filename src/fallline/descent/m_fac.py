@@ -57,10 +57,14 @@ from ..core.errors import (
     check_rate,
 )
 from ..core.memory import check_allocation
+from ..parts.tuning.tuned import Default, are_defaults, plain
+from ..parts.tuning.variables import Suits, tunable
 from .gram import GramWindow, inverse_of_newest, start_window, write
 
 __all__ = ["m_fac", "scale_by_m_fac"]
 
+_RATE = Default(1e-3)
+_SUITS = Suits(distance=1.0, curvature=0.05)  # η/λ is then a fifth of Newton's step
 _MOST_ROWS = 1024  # the paper's window
 _DAMPING = 0.1  # λ over the square of the first gradient
 _MOST_MEMORY = 2**30  # bytes of the window with the default m
@@ -128,7 +132,7 @@ def scale_by_m_fac(
 
 
 def m_fac(
-    learning_rate: optax.ScalarOrSchedule = 1e-3,
+    learning_rate: optax.ScalarOrSchedule = _RATE,
     m: int | None = None,
     lam: float | None = None,
     momentum: float = 0.0,
@@ -140,7 +144,8 @@ def m_fac(
 
     **Arguments:** `m`, `lam`, `momentum` and `sparse` as for `scale_by_m_fac`; `learning_rate` η, a number or a
     schedule; `weight_decay` adds that multiple of the parameters to the gradient before it enters the window, as the
-    official code does.
+    official code does. Without `learning_rate`, `lam`, `weight_decay` and `sparse`, `minimize` runs a small problem in
+    measured variables.
 
     **Returns:** an Optax transformation.
 
@@ -162,10 +167,13 @@ def m_fac(
     check_nonnegative("weight_decay", weight_decay)
     # Without weight decay, `update` can be called without the parameters.
     decayed = not isinstance(weight_decay, float | int) or weight_decay > 0
-    return optax.chain(
+    update = optax.chain(
         optax.add_decayed_weights(weight_decay) if decayed else optax.identity(),
         scale_by_m_fac(m, lam, momentum, sparse=sparse),
-        optax.scale_by_learning_rate(learning_rate),
+        optax.scale_by_learning_rate(plain(learning_rate)),
+    )
+    return (
+        tunable(update, _SUITS) if are_defaults(learning_rate) and lam is None and not (decayed or sparse) else update
     )
 
 

@@ -61,6 +61,7 @@ from ..core.problem import EmpiricalRisk, Problem
 from ..core.solver import Solver, State
 from ..core.stopping import StoppingRule, gradient_norm
 from ..parts.prox import Prox
+from ..parts.tuning.variables import Suits, in_suitable_variables
 from .rapdual import MultiBlock, RaDual
 from .rapgrad import Center, Moduli, RaGrad, check_moduli
 
@@ -102,6 +103,12 @@ class ProximalPoint(Solver):
 
     def check(self, problem: Problem, x: PyTree) -> None:
         self.inner.check(problem, x)
+
+    def tuned(self, problem: Problem, x: PyTree) -> Solver:
+        inner = self.inner
+        if isinstance(inner, RaGrad) and inner.mu is None and inner.smoothness is None and inner.prox is None:
+            return in_suitable_variables(Suits(distance=1.0), self, problem, x)
+        return self
 
     def init(self, problem: Any, x: PyTree, *, key: Array | None) -> ProximalState:
         moduli, products = None, 0
@@ -148,7 +155,8 @@ def rapgrad_rapdual(
     - `problem`: the problem to solve, or another one of its kind, which selects the method; None means a `FiniteSum`.
     - `mu`: μ such that every part is μ-weakly convex: the largest negative curvature of any part.
     - `smoothness`: L ≥ μ, the Lipschitz constant of the gradient of each component, or of f_m. If μ or L is None, it is
-      measured at the start, and `state.moduli` has the result.
+      measured at the start, and `state.moduli` has the result. Without both and `prox`, `minimize` runs a small
+      `FiniteSum` in measured variables, to which the moduli then belong.
     - `inner_steps`: s, at least the number of components or blocks; the module's docstring has the default.
     - `prox`: for RapGrad, the set X as a `Prox`, or a convex function to add; the initial point must be in its domain.
     - `warm_start`: RapGrad computes no gradients at new centers, and so does not know the value there.

@@ -20,19 +20,23 @@ from ..core.constrained import Constrained
 from ..core.constraint_forms import listed
 from ..core.debugging import allows_nonfinite, debug
 from ..core.errors import InputError, check_flag, is_traced, is_transformed
-from ..core.prepared import prepare_problem
+from ..core.hosts import is_sharded
+from ..core.prepared import Prepared, prepare_problem
 from ..core.problem import Problem
 from ..core.progress import Progress, compile_clock
+from ..core.setup import prepare
 from ..core.solution import Solution
 from ..core.solver import Solver
 from ..core.status import Ending
 from ..core.stopping import StoppingRule
+from ..core.stream import Stream
+from ..parts.tuning.tuned import Tuned
 from .compiled_solver import DEFAULT_STEPS, CompiledSolver
 from .default_solver import STEPS, DefaultSolver
 from .host_loop import RunOptions
 from .multistart import flat_starts, multistart
 from .preparation import Statement, hosted
-from .review import reviewed
+from .review import NO_DERIVATIVE, reviewed
 
 __all__ = ["minimize"]
 
@@ -71,6 +75,7 @@ def minimize(
     - `x0`: any pytree of floating or complex arrays, or an Equinox or Flax NNX model. Its dtype is the dtype of the
       run. The default solver computes in float64 from Python's numbers and NumPy's float64, whatever JAX is set to.
     - `solver`: another method, such as `optimizer(optax.adam, learning_rate=1e-2)`. Its result is not certified.
+      Some methods measure their default step size from a small problem first, except inside `jit` and `vmap`.
     - `lower`, `upper`: bounds: a number for all variables, or a pytree like `x0`, in which leaves may be missing.
       An initial point outside them is moved to them. Only the default solver takes them, and `fixed` and `starts`.
     - `constraints`: a function `c(x, *args)` whose results should all be 0; or SciPy's `LinearConstraint` or
@@ -131,6 +136,7 @@ def minimize(
         if constraints is not None and isinstance(prepared.problem, Constrained) and "constraint" not in solver.needs:
             raise InputError("solver", solver.name, "None with constraints, or a solver that asks for them")
         limit, early = STEPS if steps is None else steps, throw and is_transformed()
+        solver = _tuned(solver, prepared, limit, options, checkpoint)
         found = loop.run(prepared, prepared.x, solver, steps=limit, checkpoint=checkpoint, throw=early, **vars(options))
         found = _timed(reviewed(found, prepared, args, has_own_rule=isinstance(stop, str)), clock)
         return found.raise_for_status() if throw and not early else found
@@ -158,6 +164,29 @@ def minimize(
     compiling = min(seconds, compile_clock.seconds - compiled_before)
     found = dataclasses.replace(found, x=host.rebuild(x), aux=aux, seconds=seconds, compile_seconds=compiling)
     return found.raise_for_status() if throw else found
+
+
+def _tuned(
+    solver: Solver, prepared: Prepared, steps: int, options: RunOptions, checkpoint: Checkpoint | str | Path | None
+) -> Solver:
+    """The solver with its measured defaults, where the host can measure them; from a checkpoint, as it began."""
+    problem, x = prepared.problem, prepared.x
+    if type(solver).tuned is Solver.tuned or is_transformed() or isinstance(problem, Stream):
+        return solver
+    if jax.process_count() > 1 or any(map(is_sharded, jax.tree.leaves((problem, x)))):
+        return solver
+    # Bad arguments raise before the measurement compiles anything.
+    prepare(prepared, x, solver, (), False, steps, options.stop, options.key, options.record, options.every)
+    try:
+        found = solver.tuned(problem, x)
+    except InputError:
+        raise
+    except NO_DERIVATIVE:  # if the method needs that derivative too, the run says so
+        return solver
+    if checkpoint is not None and isinstance(found, Tuned):
+        with contextlib.suppress(CheckpointError, InputError):
+            return found.continuing(read_checkpoint(checkpoint).arrays)
+    return found
 
 
 def _on_host(leaf: Any) -> Any:

@@ -24,10 +24,19 @@ class Nearby:
 
     def __init__(self, function: Callable[[np.ndarray], float], x: np.ndarray, value: float, tolerance: float):
         self._function, self._x, self._value, self._tolerance = function, x, value, tolerance
-        self._least = 0.0
+        self._least, self._level = 0.0, tolerance
 
-    def is_least(self) -> bool:
-        """Whether nothing was gained, in a basis that leaves no direction out."""
+    def is_least(self, most: float = 0.0) -> bool:
+        """Whether nothing was gained, in a basis that leaves no direction out.
+
+        If rounding errors hide such a basis, it is sought again with higher rises, provided they are at most `most`.
+        """
+        if self._is_least():
+            return True
+        self._level = _FACTOR**2 * self._tolerance
+        return not self._has_gained and self._level <= most and self._is_least()
+
+    def _is_least(self) -> bool:
         basis = np.diag(1e-3 * np.where(self._x == 0, 1, np.abs(self._x)))
         with np.errstate(all="ignore"):
             for _ in range(_ROUNDS):
@@ -49,7 +58,7 @@ class Nearby:
                     self._rise(-share * slopes / np.maximum(np.abs(curvatures), 1e-6) @ basis)
                 if curvatures[0] > _ROUND * curvatures[-1]:
                     return not self._has_gained
-                basis = basis * np.sqrt(self._tolerance)
+                basis = basis * np.sqrt(self._level)
         return False
 
     @property
@@ -69,9 +78,9 @@ class Nearby:
             ahead, behind = self._rise(step), self._rise(-step)
             if self._has_gained:
                 return None
-            if min(ahead, behind) < self._tolerance / _FACTOR:
+            if min(ahead, behind) < self._level / _FACTOR:
                 step, has_grown = step * _FACTOR, True
-            elif ahead + behind > _FACTOR**4 * self._tolerance and not has_grown:
+            elif ahead + behind > _FACTOR**4 * self._level and not has_grown:
                 step = step / _FACTOR
             else:
                 return (step, ahead, behind) if np.isfinite(ahead + behind) else None

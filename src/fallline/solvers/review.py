@@ -21,15 +21,16 @@ from ..core.status import Ending
 from ..core.stream import Stream
 from ..parts.column_causes import Causes, causes_in
 from ..parts.endings import ended
+from ..parts.tuning.variables import Variables
 from .nearby import Nearby
 
-__all__ = ["reviewed"]
+__all__ = ["NO_DERIVATIVE", "reviewed"]
 
 _SMALL, _ROWS = 100, 1024  # the most parameters and columns; the rows that tell the units of a column
 _FEW, _LONG = 12, 500  # the most variables of a search around the final point, and the fewest steps before it
 _GAIN, _APART = 0.03, 0.1  # shares of the value: what the search may gain, and by how much a bilevel one may be off
 _RISES, _FALLS, _TINY = 10, 0.25, 1e-4  # what may be gained: in late rises, late falls, or in a value that is at rest
-_NO_DERIVATIVE = (NotImplementedError, TypeError, ValueError)  # what JAX raises for a callback or a custom rule
+NO_DERIVATIVE = (NotImplementedError, TypeError, ValueError)  # what JAX raises for a callback or a custom rule
 _ADVICE = "the solver works in these units: standardize the columns"
 _ROUNDINGS = 16  # a gain or a step of so many roundings counts as none
 _CONDITION = 100  # roundings: the least eigenvalue of a Hessian with a unit diagonal that can be trusted
@@ -57,7 +58,8 @@ def reviewed(found: Solution, prepared: Prepared, args: tuple, *, has_own_rule: 
     if may_ask and (found.status.ending is Ending.STALLED or _is_at_limit(found)):
         found = _searched(found, prepared.problem, prepared.x)
     # Also after a success: in a narrow valley with kinks, a solver and the search can both end too early.
-    doubts = ["; ".join([*causes.of_units, _ADVICE])] if causes.of_units else []
+    is_in_units = not (isinstance(getattr(found.state, "tuning", None), Variables) and found.success)
+    doubts = ["; ".join([*causes.of_units, _ADVICE])] if causes.of_units and is_in_units else []
     return dataclasses.replace(found, warnings=(*found.warnings, *causes.lasting, *doubts))
 
 
@@ -87,10 +89,11 @@ def _searched(found: Solution, problem: Any, x0: PyTree) -> Solution:
 
     try:
         first = float(_of_flat(jax.tree_util.Partial(_value, problem), x0, _flat(x0)))
-        tolerance = min(_GAIN * min(abs(final), first - final), _late_change(found) + _TINY * abs(final))
+        most = _GAIN * min(abs(final), first - final)
+        tolerance = min(most, _late_change(found) + _TINY * abs(final))
         search = Nearby(at, flat.astype(np.float64), value := at(flat), tolerance)
-        is_final = tolerance > 0 and abs(value - final) <= _APART * abs(value) and search.is_least()
-    except (*_NO_DERIVATIVE, FalllineError, jax.errors.JaxRuntimeError):  # a function may fail where no step has been
+        is_final = tolerance > 0 and abs(value - final) <= _APART * abs(value) and search.is_least(most)
+    except (*NO_DERIVATIVE, FalllineError, jax.errors.JaxRuntimeError):  # a function may fail where no step has been
         return found
     return dataclasses.replace(found, is_final=is_final)
 
@@ -135,7 +138,7 @@ def _compiled(problem: Problem, x: PyTree) -> tuple[Float[Array, " d"], Float[Ar
 def _second_order(problem: Problem, x: PyTree) -> tuple[np.ndarray, np.ndarray]:
     try:
         gradient, hessian = _compiled(problem, x)
-    except _NO_DERIVATIVE:
+    except NO_DERIVATIVE:
         gradient, hessian = np.nan, np.nan
     return np.asarray(gradient, np.float64), np.asarray(hessian, np.float64)
 
