@@ -36,8 +36,8 @@ def start(dtype):
 
 
 CASE = Case(
-    lambda: consensus_based_optimization(particles=20),
-    lambda: consensus_based_optimization(0.01, particles=20, noise=4.0, alpha=30.0, cooling=0.99),
+    lambda: consensus_based_optimization(particles=20, spread=1.0),
+    lambda: consensus_based_optimization(0.01, particles=20, spread=1.0, noise=4.0, alpha=30.0, cooling=0.99),
     lambda dtype, tick: CountedValues(bowl, tick),
     start,
     copies=1,
