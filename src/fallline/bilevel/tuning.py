@@ -28,7 +28,7 @@ from .problem import POWERS, curvature, pair
 __all__ = ["in_its_unit", "with_measured_step"]
 
 _MOST = 12  # numbers in x
-_SUITED = 3.0  # the curvature that the default steps of `lv_hba` suit
+_STABLE = 8.0  # a curvature in the pair at which the default steps of `lv_hba` are safe
 _ROUNDINGS = 1000  # of the value: a smaller difference tells nothing
 _WIDENINGS, _DOUBLINGS = 12, 20
 _MOST_OF = 0.99  # the greatest gain: where the value levels off, the line search goes no further
@@ -150,16 +150,16 @@ class _Rebuild(eqx.Module):
 
 
 def in_its_unit(solver: Solver, problem: Any, point: PyTree) -> Solver:
-    """The solver in a unit in which the largest curvature of both levels suits it, for linear constraints."""
+    """The solver in a unit in which the largest curvature of g in y is about 1, for linear constraints."""
     if not isinstance(problem.both, Linear) or problem.constraint is not None or problem.y_set is not None:
         return solver
     if not _is_real(point):
         return solver
     solver.check(problem, point)
-    calls = Calls(upper_gradient=POWERS, lagrangian_gradient=POWERS)
+    calls = Calls(upper_gradient=POWERS, lagrangian_gradient=2 * POWERS)
     if not 0 < (steepest := float(_steepest(problem, point))) < np.inf:
         return Tuned(solver, Tuning(calls))
-    dtype, length = trees.real_dtype(point), 2 ** np.round(np.log2(_SUITED / steepest) / 2)
+    dtype, length = trees.real_dtype(point), 2 ** np.round(np.log2(steepest) / -2)
     rows, sides, origin = (
         np.asarray(a, np.float64) for a in (problem.both.matrix, problem.both.offset, trees.flatten(point))
     )
@@ -170,9 +170,12 @@ def in_its_unit(solver: Solver, problem: Any, point: PyTree) -> Solver:
 
 @eqx.filter_jit
 def _steepest(problem: Any, point: PyTree) -> Float[Array, ""]:
-    """The largest curvature of f and g in the pair; 0 if both are linear."""
+    """The largest curvature of g in y, or a share of that of f or g in the pair; 0 if both are linear."""
 
-    def largest(level: Callable[..., Array]) -> Array:
-        return trees.norm(curvature(jax.grad(lambda point: level(*pair(point), None)), point)[1])
+    def largest(function: Callable[[PyTree], Array], at: PyTree) -> Array:
+        return trees.norm(curvature(jax.grad(function), at)[1])
 
-    return jnp.maximum(largest(problem.upper_value), largest(problem.lower_value))
+    upper, lower = largest(problem.value, point), largest(lambda point: problem.total_lower(*pair(point)), point)
+    return jnp.maximum(
+        largest(lambda y: problem.total_lower(point[0], y), point[1]), jnp.maximum(upper, lower) / _STABLE
+    )

@@ -84,7 +84,7 @@ _ORDER, _OWN = (
 
 _FIRST = 32  # examples of the first batch, if there are so many
 _RATE, _ACCUMULATOR = Default(1.0), Default(1e-2)
-_SUITS = Suits(distance=4.0)
+_SUITS = Suits(distance=1.0)
 
 
 class AdaGradState(NamedTuple):
