@@ -91,9 +91,7 @@ def test_sensing(variant, method):
     def is_right(run):
         return off(run.x.left @ run.x.right.T if isinstance(run.x, fr.Factors) else run.x @ run.x.T, truth) < 0.05
 
-    check(
-        variant, lambda: method(variant.given(SENSING), y, 1), is_right, only_flagged=method is fr.subgm_robust_recovery
-    )
+    check(variant, lambda: method(variant.given(SENSING), y, 1), is_right)
 
 
 def test_convotron(variant):
@@ -182,7 +180,27 @@ def test_other_solvers_of_sensing(variant, name):
         variant,
         lambda: fr.matrix_sensing(variant.given(SENSING), y, 1, method=BY_NAME[name]),
         lambda run: off(run.x.left @ run.x.right.T * variant.scale(4), FACTOR @ FACTOR.T) < 0.05,
-        only_flagged=name == "singular_value_projection",
+    )
+
+
+@pytest.mark.release
+def test_overparam_matrix_sensing(variant):
+    truth, start = FACTOR @ FACTOR.T / variant.scale(4), fr.random(0.1, ratio=1 / 3)
+    y, solver = np.einsum("kij,ij->k", variant.values(SENSING), truth), fr.overparam_matrix_sensing()
+    check(
+        variant,
+        lambda: fr.recover(variant.given(SENSING), y, fr.TwoFactors(2, balance=0), x0=start, solver=solver),
+        lambda run: off(run.x.left @ run.x.right.T * variant.scale(4), FACTOR @ FACTOR.T) < 0.05,
+    )
+
+
+@pytest.mark.release
+def test_wirtinger(variant):
+    y = (variant.values(ROWS) @ (SIGNAL / variant.scale(4))) ** 2
+    check(
+        variant,
+        lambda: fr.phase_retrieval(variant.given(ROWS), y, "wirtinger"),
+        lambda run: min(off(sign * run.x * variant.scale(4), SIGNAL) for sign in (1, -1)) < 0.02,
     )
 
 
@@ -193,7 +211,6 @@ def test_random_init_phase_retrieval(variant):
         variant,
         lambda: fr.recover(variant.given(ROWS), y, loss="intensity", x0="random", solver=solver),
         lambda run: min(off(sign * run.x * variant.scale(4), SIGNAL) for sign in (1, -1)) < 0.02,
-        only_flagged=True,
     )
 
 

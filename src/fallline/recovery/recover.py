@@ -17,7 +17,7 @@ from jaxtyping import Array, PyTree
 from ..core import loop, trees
 from ..core.checkpoint import read_checkpoint
 from ..core.errors import InputError, check_positive, is_traced
-from ..core.inputs import as_arrays
+from ..core.inputs import as_arrays, as_floats
 from ..core.optimizer import optimizer
 from ..core.options import RecordOptions
 from ..core.setup import check_key
@@ -31,7 +31,7 @@ from .operators import as_operator
 from .problem import Recovery
 from .result import Recovered, judged
 from .structures import PSD, Structure, TwoFactors, Vector
-from .whitening import warn_if_uneven, with_even_columns
+from .whitening import StepSolver, is_watched, warn_if_uneven, with_even_columns, with_even_sides, with_small_mean
 
 __all__ = ["Recovered", "begin", "default_solver", "default_stop", "judged", "recover", "run"]
 
@@ -66,7 +66,9 @@ def recover(
       `"optimal"` for intensities, `"spectral"` for low rank, else `"random"`.
     - `solver`: any solver; by default gradient descent with the step size of the loss's paper. Step sizes do not depend
       on the units of the data. With the default solver, initialization and rule, a real matrix with uneven or
-      correlated columns is made orthogonal first; `x` is in the units that were given, history and state are not.
+      correlated columns is made orthogonal first; `x` is in the units that were given, history and state are not. So it
+      is for `random_init_phase_retrieval` without a step size; `overparam_matrix_sensing` without one gets the even
+      measurements of `matrix_sensing`.
     - `noise`: the largest relative misfit, ‖A(x) − y‖ / ‖y‖, with which a run counts as converged. Above it the answer
       does not explain the data, and the status is "poor fit". So it is where the misfit is above 2.5 times `noise`
       relative to that of the mean of the data, for a matrix of the means of its columns.
@@ -106,9 +108,14 @@ def recover(
         chosen, point = default_solver(problem) if solver is None else solver, begin(problem, first, drawn)
         return run(problem, point, chosen, noise=noise, steps=steps, stop=stop, key=drawn, **options)
 
-    is_vector = structure is None or type(structure) is Vector
-    if is_vector and solver is None and isinstance(x0, str) and isinstance(stop, str):
-        return with_even_columns(as_operator(op), solve, options)
+    has_defaults = isinstance(solver, StepSolver) and solver.has_defaults
+    is_from_data = isinstance(x0, str) or (has_defaults and getattr(x0, "__module__", None) == starts.__name__)
+    if (solver is None or has_defaults) and is_from_data and isinstance(stop, str) and not is_watched(options):
+        if structure is None or type(structure) is Vector:
+            return with_even_columns(as_operator(op), solve, options)
+        if has_defaults and type(structure) is TwoFactors:
+            op, y = with_small_mean(as_operator(op), as_floats("y", y, "a real floating array", finite=False))
+            return with_even_sides(op, solve, options)
     return solve(op)
 
 

@@ -11,18 +11,25 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
+import equinox as eqx
 import numpy as np
 from scipy.linalg import solve_triangular
 
 from ..core.errors import is_traced, warn
+from ..core.solver import Solver
 from .operators import Dense, Operator
+from .structures import Factors
 
 __all__ = [
+    "StepSolver",
     "even_columns",
-    "even_sides",
+    "has_large_mean",
+    "is_watched",
     "share_of_mean",
     "warn_if_uneven",
     "with_even_columns",
+    "with_even_factor",
+    "with_even_sides",
     "with_share_of_mean",
     "with_small_mean",
 ]
@@ -34,13 +41,23 @@ _POWER = 6  # steps of the power method
 _DEPENDENT = 100.0  # machine epsilons, below which the part of a column that is its own is lost
 
 
+class StepSolver(Solver):
+    """A solver whose default step size is that for even measurements. With `has_defaults`, `recover` makes them so."""
+
+    has_defaults: bool = eqx.field(static=True, default=False, kw_only=True)
+
+
+def is_watched(options: Mapping[str, Any]) -> bool:
+    """Whether options of `minimize` have a callback or a checkpoint, which would see a change of coordinates."""
+    return any(options.get(name) is not None for name in ("callback", "checkpoint"))
+
+
 def with_even_columns(op: Operator, solve: Callable[[Operator], Any], options: Mapping[str, Any]) -> Any:
     """`solve(op)`, a `Recovered`, by way of orthogonal columns where that is needed. Only its `x` is mapped back.
 
     `options` are those of `minimize`: a callback or a checkpoint would see the other coordinates, and prevents it.
     """
-    is_watched = any(options.get(name) is not None for name in ("callback", "checkpoint"))
-    if is_watched or not isinstance(op, Dense) or op.is_complex or is_traced(op):
+    if is_watched(options) or not isinstance(op, Dense) or op.is_complex or is_traced(op):
         return solve(op)
     rows, back = even_columns(np.asarray(op.rows))
     if back is None:
@@ -66,12 +83,20 @@ def with_small_mean(op: Operator, y: Any) -> tuple[Operator, Any]:
 
     Unlike `even_columns` this leaves the signal as it is, so that it keeps its rank.
     """
-    if not isinstance(op, Dense) or op.is_complex or is_traced((op, y)) or np.shape(y) != op.out_shape:
+    if not isinstance(op, Dense) or is_traced(y) or np.shape(y) != op.out_shape or not has_large_mean(op):
         return op, y
-    rows = np.asarray(op.rows)
-    if not rows.any(axis=1).all() or (share := share_of_mean(rows, 0, _UNEVEN**2)) == 1:
+    if not np.isfinite(y).all():
         return op, y
+    share = share_of_mean(rows := np.asarray(op.rows), 0, _UNEVEN**2)
     return Dense(with_share_of_mean(rows, 0, share), op.signal), with_share_of_mean(np.asarray(y), 0, share)
+
+
+def has_large_mean(op: Operator) -> bool:
+    """Whether the rows of a real matrix have a mean far above that of random ones."""
+    if not isinstance(op, Dense) or op.is_complex or is_traced(op):
+        return False
+    rows = np.asarray(op.rows)
+    return bool(rows.any(axis=1).all()) and share_of_mean(rows, 0, _UNEVEN**2) != 1
 
 
 def share_of_mean(rows: np.ndarray, axis: int, most: float) -> float:
@@ -90,7 +115,31 @@ def with_share_of_mean(rows: np.ndarray, axis: int, share: float) -> np.ndarray:
     return (rows - (1 - share) * rows.mean(axis=axis, dtype=np.float64, keepdims=True)).astype(rows.dtype)
 
 
-def even_sides(op: Operator) -> tuple[Operator, tuple[np.ndarray, np.ndarray] | None]:
+def with_even_sides(op: Operator, solve: Callable[[Operator], Any], options: Mapping[str, Any]) -> Any:
+    """`with_even_columns` for a signal of two factors, which must keep its rank."""
+    even, sides = (op, None) if is_watched(options) else _even_sides(op)
+    found = solve(even)
+    if sides is None:
+        return found
+    x = Factors(*(factor / side[:, None].astype(factor.dtype) for factor, side in zip(found.x, sides, strict=True)))
+    return dataclasses.replace(found, x=x, warnings=(*found.warnings, *warn_if_uneven(op)))
+
+
+def with_even_factor(op: Operator, solve: Callable[[Operator], Any]) -> Any:
+    """The same for a signal X Xᵀ, where one unit for each row of X makes the measurements even."""
+    if not isinstance(op, Dense) or op.is_complex or is_traced(op):
+        return solve(op)
+    rows = np.asarray(op.rows)
+    squares = np.einsum("mn,mn->n", rows, rows, dtype=np.float64).reshape(op.shape)
+    norms = np.sqrt(squares + squares.T)
+    units = np.sqrt(np.diag(norms))
+    if not norms.max() > _UNEVEN * norms.min() > 0 or np.ptp(np.log(norms / np.outer(units, units))) > np.log(_UNEVEN):
+        return solve(op)
+    found = solve(Dense((rows / np.outer(units, units).ravel()).astype(rows.dtype), op.signal))
+    return dataclasses.replace(found, x=found.x / units[:, None].astype(found.x.dtype))
+
+
+def _even_sides(op: Operator) -> tuple[Operator, tuple[np.ndarray, np.ndarray] | None]:
     """Measurements of the matrix diag(a) X diag(b), which has the rank of X, in which all rows and columns count alike.
 
     **Returns:** those with a and b; or `op` and None, where they are even enough.

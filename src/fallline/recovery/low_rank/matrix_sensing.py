@@ -44,7 +44,6 @@ symmetric part of L Rᵀ; a warning says so.
 
 from __future__ import annotations
 
-import dataclasses
 import math
 from collections.abc import Callable
 from typing import Any, Unpack
@@ -58,6 +57,7 @@ from ...core.inputs import as_floats
 from ...core.optimizer import optimizer
 from ...core.options import RecordOptions
 from ...core.solver import Solver
+from ...core.status import Ending
 from ...core.stopping import StoppingRule
 from ...parts.released_runs import first_format
 from ..operators import Operator, as_operator
@@ -65,8 +65,8 @@ from ..problem import Recovery
 from ..recover import recover
 from ..result import Recovered
 from ..starts import random
-from ..structures import PSD, Factors, TwoFactors, degrees_of_freedom
-from ..whitening import even_sides, warn_if_uneven, with_small_mean
+from ..structures import PSD, TwoFactors, degrees_of_freedom
+from ..whitening import is_watched, with_even_sides, with_small_mean
 from .alternating_least_squares import alternating_least_squares
 from .scaled_gradient import scaled_gradient
 from .singular_value_projection import singular_value_projection
@@ -74,6 +74,7 @@ from .singular_value_projection import singular_value_projection
 __all__ = ["METHODS", "matrix_sensing"]
 
 _ENOUGH = 2.0  # measurements for each degree of freedom: with 2.05, nine of ten Gaussian instances are recovered
+_SHORTER = 0.375, 0.19, 0.09  # step sizes of the projection, where the default is too large for the measurements
 _SMALL = 1e-2  # standard deviation of a small random start, in units of √σ₁
 
 
@@ -126,7 +127,8 @@ def matrix_sensing(
     - `x0`: `"spectral"`; `"random"`, small normal entries; a function `(problem, key) -> x0`; or a point.
     - `step_size`: for the first three methods; each has its default. It does not depend on the units of the data.
       Unless it is given, a large mean of the measurement matrices is scaled down, with that of `y`; and without
-      `psd`, rows and columns in different units are made even. `x` is in the units that were given.
+      `psd`, rows and columns in different units are made even. `x` is in the units that were given. A projection that
+      does not fit the data starts again with half its default step size, up to three times.
     - `balance`: λ; see the module's docstring for the default.
     - `noise`, `steps`, `stop`, `key`, `options`: as for `recover`.
 
@@ -160,8 +162,7 @@ def matrix_sensing(
         check_positive("step_size", step_size)
     op = as_operator(op)
     if step_size is None and not first_format(options.get("checkpoint")):
-        y = as_floats("y", y, "a real floating array", finite=False)
-        op, y = with_small_mean(op, y) if is_traced(y) or np.isfinite(y).all() else (op, y)
+        op, y = with_small_mean(op, as_floats("y", y, "a real floating array", finite=False))
     small = isinstance(x0, str) and x0 == "random"
     if balance is None:
         balance = 0.5 if method in _BALANCED and not small else 0.0
@@ -173,13 +174,27 @@ def matrix_sensing(
     start = small_random if small else x0
     settings: dict[str, Any] = {"noise": noise, "steps": steps, "stop": stop, "key": key, **options}
     has_defaults = not psd and step_size is None and isinstance(x0, str) and isinstance(stop, str)
-    is_watched = any(options.get(name) is not None for name in ("callback", "checkpoint"))
-    even, sides = even_sides(op) if has_defaults and not is_watched else (op, None)
-    found = recover(even, y, structure, x0=start, solver=solver, **settings)
-    if sides is None:
+    may_repeat = method == "projection" and has_defaults and not is_watched(options) and not options.get("throw")
+
+    def solve(op: Operator) -> Recovered:
+        found = recover(op, y, structure, x0=start, solver=solver, **settings)
+        for shorter in _SHORTER if may_repeat else ():
+            if not _may_overshoot(found, noise):
+                break
+            again = recover(op, y, structure, x0=start, solver=singular_value_projection(shorter), **settings)
+            if not again.misfit < found.misfit and found.status.ending is not Ending.DIVERGED:
+                break
+            found = again
         return found
-    x = Factors(*(factor / side[:, None].astype(factor.dtype) for factor, side in zip(found.x, sides, strict=True)))
-    return dataclasses.replace(found, x=x, warnings=(*found.warnings, *warn_if_uneven(op)))
+
+    return with_even_sides(op, solve, options) if has_defaults else solve(op)
+
+
+def _may_overshoot(found: Recovered, noise: float) -> bool:
+    """Whether a run has diverged, or is still far from the data at its step limit."""
+    if is_traced(found.status) or np.ndim(found.status.code):
+        return False
+    return found.status.ending is Ending.DIVERGED or (found.status.ending is Ending.STEP_LIMIT and found.misfit > noise)
 
 
 def warn_of_few(op: Operator, rank: int, psd: bool) -> None:

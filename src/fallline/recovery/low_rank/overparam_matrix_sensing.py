@@ -48,11 +48,12 @@ from jaxtyping import Array, Float, Int
 from ...core import trees
 from ...core.calls import Calls, strong
 from ...core.errors import InputError, check_fraction, check_positive
-from ...core.solver import GRADIENT, Solver, State
+from ...core.solver import GRADIENT, State
 from ...parts.control import in_place
 from ..losses import Squared
 from ..problem import Recovery
 from ..structures import Factors, TwoFactors
+from ..whitening import StepSolver
 
 __all__ = ["overparam_matrix_sensing"]
 
@@ -68,7 +69,7 @@ class OverparamMatrixSensingState(State):
     steps: Int[Array, ""]
 
 
-class OverparamMatrixSensing(Solver):
+class OverparamMatrixSensing(StepSolver):
     """See the module's docstring for the algorithm and the names."""
 
     needs: ClassVar[frozenset[str]] = frozenset({"gradient", "measurements"})
@@ -121,7 +122,7 @@ def orthogonalized(x: Factors, beta: Any) -> Factors:
 
 
 def overparam_matrix_sensing(
-    step_size: float = 0.1, *, beta: float = 0.6, threshold: float = 0.1
+    step_size: float | None = None, *, beta: float = 0.6, threshold: float = 0.1
 ) -> OverparamMatrixSensing:
     """Asymmetric gradient descent with the one-step modification (Xiong, Ding and Du 2024), for a `Recovery`.
 
@@ -129,7 +130,7 @@ def overparam_matrix_sensing(
     `random(alpha, ratio=1/3)` with α at most 1.
 
     **Arguments:**
-    - `step_size`: η, in units of 1/σ₁.
+    - `step_size`: η, in units of 1/σ₁. By default it is 0.1, and `recover` evens out measurements in other units.
     - `beta`: β, in units of √σ₁: at most √(σ_r/σ₁) by the theory.
     - `threshold`: the relative residual, below 1, at which the factors are changed.
 
@@ -154,8 +155,9 @@ def overparam_matrix_sensing(
     largest error 0.000
     ```
     """
-    check_positive("step_size", step_size)
+    has_defaults = step_size is None
+    check_positive("step_size", step_size := 0.1 if step_size is None else step_size)
     check_positive("beta", beta)
     check_positive("threshold", threshold)
     check_fraction("threshold", threshold)
-    return OverparamMatrixSensing(step_size, beta, threshold)
+    return OverparamMatrixSensing(step_size, beta, threshold, has_defaults=has_defaults)

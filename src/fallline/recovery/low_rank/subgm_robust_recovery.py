@@ -42,6 +42,7 @@ rank. Inside `jit` such a run ends at the step limit with `state.growth` far bel
 
 from __future__ import annotations
 
+import functools
 import math
 from typing import Any, ClassVar, Unpack
 
@@ -52,7 +53,7 @@ import numpy as np
 from jaxtyping import Array, Float
 
 from ...core import trees
-from ...core.errors import InputError, check_choice, check_count, check_positive, is_traced
+from ...core.errors import InputError, check_choice, check_count, check_positive, is_traced, is_transformed
 from ...core.inputs import as_floats
 from ...core.options import RecordOptions
 from ...core.setup import check_key
@@ -66,11 +67,13 @@ from ..recover import begin, run
 from ..result import Recovered
 from ..starts import Start, signs
 from ..structures import PSD
+from ..whitening import has_large_mean, is_watched, with_even_factor
+from .robust_centering import with_free_offset
 
 __all__ = ["check_schedule", "sign_rip", "small_signs", "subgm_robust_recovery", "subgradient"]
 
 _SCHEDULES = ("geometric", "loss", "constant")
-_DECAY = 0.99
+_STEP, _DECAY = 0.3, 0.99
 _EXPLAINED = 1e-3  # a misfit that is small enough: no longer schedule is tried
 
 
@@ -280,7 +283,7 @@ def subgm_robust_recovery(
     rank: int,
     *,
     alpha: float = 1e-4,
-    step_size: float = 0.3,
+    step_size: float | None = None,
     decay: float | None = None,
     noise: float = 0.1,
     steps: int = 20_000,
@@ -297,7 +300,8 @@ def subgm_robust_recovery(
     - `alpha`: the size of the initial point relative to the signal. A smaller one gives a smaller error.
     - `step_size`, `decay`: see `subgradient`. By default the decay is 0.99, or slower if the signal needs more time. If
       the data are not explained then, further runs take twice and four times as many steps, as long as that halves the
-      misfit: a part of the signal had no time to grow.
+      misfit: a part of the signal had no time to grow. If neither is given, measurement matrices with a large mean are
+      centered, and the offset that this leaves in `y` is fitted too; variables in different units are made even.
     - `noise`, `steps`, `stop`, `key`, `options`: as for `recover`, but a run ends with its schedule, and the misfit
       leaves out the outliers.
 
@@ -320,28 +324,41 @@ def subgm_robust_recovery(
     ```
     """
     problem = Recovery(op, y, PSD(rank), Absolute())
-    drawn = check_key(key, "the initial point")
-    x0 = begin(problem, small_signs(alpha), drawn)
+    start, drawn = small_signs(alpha), check_key(key, "the initial point")
+    has_defaults = step_size is None and decay is None and isinstance(stop, str) and not is_watched(options)
+    step_size, throw = _STEP if step_size is None else step_size, options.pop("throw", False)
     # With no limit on the misfit, the solver ends with its schedule. `run` tests the misfit afterwards.
     solver = eqx.tree_at(lambda s: s.noise, subgradient(step_size, _DECAY if decay is None else decay), math.inf)
+    settings: dict[str, Any] = {"noise": noise, "steps": steps, "stop": stop, "key": drawn, **options}
+    if decay is not None or options.get("checkpoint") or is_transformed():
+        return run(problem, begin(problem, start, drawn), solver, throw=throw, **settings)
+    solve = functools.partial(_with_enough_time, start=start, solver=solver, settings=settings)
 
-    def attempt(decay: Any, **options: Any) -> Recovered:
-        slower = eqx.tree_at(lambda s: s.decay, solver, decay)
-        return run(problem, x0, slower, noise=noise, steps=steps, stop=stop, key=drawn, **options)
+    def centered(op: Operator) -> Recovered:
+        posed = problem if op is problem.op else Recovery(op, problem.y, problem.structure, problem.loss)
+        return with_free_offset(posed, solve, noise) if has_large_mean(op) else solve(posed)
 
-    if decay is not None or options.get("checkpoint") or is_traced((problem, x0, solver)):
-        return attempt(solver.decay, **options)
-    throw = options.pop("throw", False)
-    first = max(_DECAY, _long_enough(_needed(problem, x0), step_size))
-    found = attempt(first, **options)
+    found = with_even_factor(problem.op, centered) if has_defaults else solve(problem)
+    if throw:
+        found.raise_for_status()
+    return found
+
+
+def _with_enough_time(problem: Recovery, start: Start, solver: SubGM, settings: dict[str, Any]) -> Recovered:
+    """The run with a decay that is slow enough for the signal to grow. `settings` are those of `run`."""
+    x0 = begin(problem, start, settings["key"])
+
+    def attempt(decay: float) -> Recovered:
+        return run(problem, x0, eqx.tree_at(lambda s: s.decay, solver, decay), **settings)
+
+    first = max(_DECAY, _long_enough(_needed(problem, x0), solver.step_size))
+    found = attempt(first)
     for times in (2, 4):
         if found.misfit <= _EXPLAINED or found.status.ending not in (Ending.CONVERGED, Ending.POOR_FIT):
             break
-        longer = attempt(1 - (1 - first) / times, **options)
+        longer = attempt(1 - (1 - first) / times)
         if longer.misfit <= found.misfit / 2:
             found = longer
         elif found.status.converged or longer.status.ending is Ending.INTERRUPTED:
             break
-    if throw:
-        found.raise_for_status()
     return found

@@ -58,15 +58,16 @@ from ...core import trees
 from ...core.errors import InputError, check_count, check_positive, is_traced, warn
 from ...core.inputs import as_floats, check_finite
 from ...core.setup import check_key
-from ...core.solver import GRADIENT, Solver, State, evaluate
+from ...core.solver import GRADIENT, State, evaluate
 from ..losses import Intensity, square
 from ..operators import Dense, as_indices, as_plain
 from ..problem import Recovery, check_problem
 from ..structures import Vector
+from ..whitening import StepSolver
 
 __all__ = ["leave_one_out", "random_init_phase_retrieval", "random_signs", "state_evolution"]
 
-_LARGE_STEP = 0.3
+_STEP, _LARGE_STEP = 0.1, 0.3
 
 
 class RandomInitState(State):
@@ -76,7 +77,7 @@ class RandomInitState(State):
     perpendicular: Float[Array, ""] | None
 
 
-class RandomInitPhaseRetrieval(Solver):
+class RandomInitPhaseRetrieval(StepSolver):
     """See the module's docstring for the algorithm and the names."""
 
     needs: ClassVar[frozenset[str]] = frozenset({"gradient", "measurements"})
@@ -214,14 +215,14 @@ def random_signs(problem: Recovery, signal: Float[Array, " n"], key: Array) -> R
     return Recovery(Dense(matrix, op.signal), problem.y, problem.structure, problem.loss)
 
 
-def random_init_phase_retrieval(step_size: float = 0.1, signal: Any = None) -> RandomInitPhaseRetrieval:
+def random_init_phase_retrieval(step_size: float | None = None, signal: Any = None) -> RandomInitPhaseRetrieval:
     """Gradient descent for a `Recovery` of a real vector with the loss `Intensity`, from a random initialization.
 
     `recover(A, y, loss=Intensity(), x0="random", solver=random_init_phase_retrieval())` is the paper's method.
 
     **Arguments:**
-    - `step_size`: η, which does not depend on the units of the data: a small constant in the theory, 0.1 in the paper's
-      figures.
+    - `step_size`: η, which does not depend on the units of the data: a small constant in the theory, and by default the
+      0.1 of the paper's figures. Without it and `signal`, `recover` makes uneven or correlated columns orthogonal.
     - `signal`: x*, if it is known: then `signal` (α_t) and `perpendicular` (β_t) can be recorded.
 
     **Returns:** a solver for `minimize`.
@@ -242,11 +243,12 @@ def random_init_phase_retrieval(step_size: float = 0.1, signal: Any = None) -> R
     [ 1.  -2.   3.   0.5]
     ```
     """
-    check_positive("step_size", step_size)
+    has_defaults = step_size is None and signal is None
+    check_positive("step_size", step_size := _STEP if step_size is None else step_size)
     if not is_traced(step_size) and step_size >= _LARGE_STEP:
         warn(f"step_size: {step_size:g} may diverge; take at most 0.2")
     if signal is not None:
         signal = as_floats("signal", signal, "a real floating array")
         if not is_traced(signal):
             check_positive("the norm of signal", float(np.linalg.norm(signal)))
-    return RandomInitPhaseRetrieval(step_size, signal)
+    return RandomInitPhaseRetrieval(step_size, signal, has_defaults=has_defaults)
