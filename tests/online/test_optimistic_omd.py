@@ -225,7 +225,8 @@ def test_bad_input(x64, call, words):
 def test_the_best_fixed_point_is_found_however_poor_the_learner(dtype):
     """(−40, 0.5) is in the set, and has no loss."""
     rows = np.column_stack([np.ones(50), np.linspace(90, 110, 50)])
-    played = play_stream(lambda w, row: (row[0] @ w - row[1]) ** 2, np.zeros(2), (rows, rows @ [-40, 0.5]), 200.0)
+    data, learner = (rows, rows @ [-40, 0.5]), optimistic_omd(200.0)
+    played = play_stream(lambda w, row: (row[0] @ w - row[1]) ** 2, np.zeros(2), data, learner)
     assert played.is_exact and np.mean(played.best_losses) < 1e-4
     assert not played.success and "center and scale" in played.warnings[0]
 

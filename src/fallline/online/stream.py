@@ -26,10 +26,12 @@ from ..core.compiling import QuickProgram
 from ..core.problem import FiniteSum
 from ..core.result import Quality, Result
 from ..core.status import Ending, Status
-from ..parts.column_causes import causes_in
+from ..parts.column_causes import Causes, causes_in
 from ..parts.endings import ended
 from ..parts.mirror import Euclidean
+from ..parts.prox import Ball
 from .learner import Learner, Set, as_set
+from .online_newton import play_by_newton
 from .optimistic_omd import optimistic_omd
 
 __all__ = ["Played", "play_stream"]
@@ -38,6 +40,8 @@ _FEW = 5000  # rounds that take less time than compiling them to fast code
 _SEARCH, _CLOSE = 2000, 1e-3  # steps for the best fixed point; its gap, in units of the regret and of its loss
 _EXACT = 0.01  # the same gap, up to which the point is called exact
 _NEWTON, _SMALL = 10, 500  # Newton's steps, and the most coordinates for them
+_DENSE = 100  # the most coordinates for a learner that factorizes a matrix in each round
+_INEXACT = "the best fixed point is not exact: another may have lower losses"
 _ADVICE = "center and scale the data, or take a smaller set"
 _LEARNED = 0.25  # the share of the first point's excess loss that a success may have left in the later half
 
@@ -55,9 +59,10 @@ class Played(Result):
     - `regret`: Σ f_t(x_t) − Σ f_t(best), over the rounds where both are finite. For convex losses it is at most
       `regret_at_most` against any fixed point; infinite where a loss is not finite.
     - `skipped`: the number of rounds whose loss or gradient was not finite, from which nothing was learned.
-    - `state`: after the last round, to resume from: `learner.play(state)` is the next point.
+    - `state`: after the last round, to resume from: `learner.play(state)` is the next point. After online Newton steps
+      it is a first state of `optimistic_omd`.
     - `is_exact`: whether `best` is known to have the least loss, to 1% of that and of the regret.
-    - `causes`: where it is no success, what in the columns of the data may be the reason.
+    - `causes`: where it is no success or not exact, what in the columns of the data may be the reason.
     """
 
     points: PyTree
@@ -89,7 +94,7 @@ class Played(Result):
     @property
     def warnings(self) -> tuple[str, ...]:
         doubts = {
-            "the best fixed point is not exact: another may have lower losses": not self.is_exact,
+            "; ".join([_INEXACT, *(self.causes if self.success else ())]): not self.is_exact,
             "; ".join(["much is left to learn", *self.causes, _ADVICE]): not self.success,
         }
         return tuple(words for words, applies in doubts.items() if applies)
@@ -139,16 +144,27 @@ def play_stream(loss: Callable[..., Any], x0: PyTree, data: PyTree, learner: Lea
       minimum only.
     - `x0`: the first point, a floating array or a pytree of them.
     - `data`: a pytree of arrays with one leading axis, the rounds.
-    - `learner`: such as `optimistic_omd(Ball(2.0))`; or only the set, or its diameter, for this one.
+    - `learner`: such as `optimistic_omd(Ball(2.0))`; or only the set, or its diameter, for this one. If that set is a
+      ball, the columns of the data differ in scale or lie far from 0, the losses are not negative and there are at most
+      100 coordinates, the learner takes online Newton steps instead (`fallline.online.online_newton`). These work in
+      any units, but have no bound on the regret and do not follow a moving target.
 
     **Raises:** `InputError` where an argument cannot be used.
     """
+    is_chosen = isinstance(learner, Learner)
     if not isinstance(learner, Learner):
         learner = optimistic_omd(as_set(learner, "learner"))
     x, rebuild = inputs.split(x0)
     rounds = FiniteSum(loss, data)
     problem = bind(rounds, x, rebuild, needs=frozenset({"per_example"}))
-    state, points, losses = (_play_few if rounds.size <= _FEW else _play_many)(problem, learner, x)
+
+    @functools.cache
+    def causes() -> Causes:
+        return causes_in([data], inputs.as_unrounded_arrays, trees.real_dtype(x))
+
+    may_precondition = not is_chosen and isinstance(learner.within, Ball) and trees.flat_size(x) <= _DENSE
+    run = _preconditioned(problem, learner, x) if may_precondition and causes().of_units else None
+    state, points, losses = run or (_play_few if rounds.size <= _FEW else _play_many)(problem, learner, x)
     first = jax.tree.map(lambda a: np.asarray(a)[0], points)
     middle = jax.tree.map(lambda a: np.mean(np.asarray(a), axis=0, dtype=np.float64).astype(a.dtype), points)
     found, is_stationary = _in_hindsight(problem, learner.within, middle, first, losses), False
@@ -157,16 +173,23 @@ def play_stream(loss: Callable[..., Any], x0: PyTree, data: PyTree, learner: Lea
         found = _in_hindsight(problem, learner.within, nearer, first, losses)
     losses, there, start = (np.asarray(a, np.float64) for a in (losses, found.losses, found.first_losses))
     counted = np.isfinite(losses) & np.isfinite(there)
-    regret, gap = float(np.sum((losses - there)[counted])), float(found.gap)
+    regret, gap = float(np.sum(losses[counted] - there[counted])), float(found.gap)
     at_most = regret + gap if counted.all() else math.inf
     is_exact = is_stationary or gap <= _EXACT * min(abs(regret), abs(float(np.sum(there[counted]))))
-    is_exact = is_exact and not np.sum((there - start)[counted]) > _EXACT * abs(np.sum(there[counted]))
+    is_exact = is_exact and not np.sum(there[counted] - start[counted]) > _EXACT * abs(np.sum(there[counted]))
     skipped = int(state.rounds.skipped)
     played = Played(points, losses, found.best, there, start, regret, at_most, skipped, state, is_exact)
-    if played.success:
+    if played.success and is_exact:
         return played
-    causes = causes_in([data], inputs.as_unrounded_arrays, trees.real_dtype(x))
-    return dataclasses.replace(played, causes=(*causes.lasting, *causes.of_units))
+    return dataclasses.replace(played, causes=(*causes().lasting, *causes().of_units))
+
+
+def _preconditioned(problem: Any, learner: Learner, x: PyTree) -> tuple[Any, PyTree, Array] | None:
+    """`_play` by online Newton steps in the learner's ball; None if a loss is negative."""
+    last, skipped, points, losses = _play_by_newton(problem, learner.within, learner.play(learner.init(x)))
+    if np.any(np.asarray(losses) < 0):
+        return None
+    return eqx.tree_at(lambda state: state.rounds.skipped, learner.init(last), skipped), points, losses
 
 
 def _play(problem: Any, learner: Learner, x: PyTree) -> tuple[Any, PyTree, Float[Array, " rounds"]]:
@@ -184,6 +207,7 @@ def _play(problem: Any, learner: Learner, x: PyTree) -> tuple[Any, PyTree, Float
 
 
 _play_few, _play_many = QuickProgram(_play, static=()), jax.jit(_play)
+_play_by_newton = jax.jit(play_by_newton)
 
 
 class _Hindsight(NamedTuple):
@@ -205,7 +229,7 @@ def _in_hindsight(problem: Any, within: Set, x: PyTree, first: PyTree, losses: F
 
 
 def _by_newton(problem: Any, within: Set, x: PyTree) -> tuple[PyTree, bool]:
-    """Projected Newton steps while they lower the loss, and whether the last one was within the rounding of x."""
+    """Projected Newton steps while they lower the loss, and whether the last one gained no more than rounding."""
     flat = np.asarray(trees.flatten(x))
     x, value, slope, hessian = _second_order(problem, within, x, flat)
     for _ in range(_NEWTON):
@@ -213,11 +237,11 @@ def _by_newton(problem: Any, within: Set, x: PyTree) -> tuple[PyTree, bool]:
         if not (np.isfinite(slope).all() and np.isfinite(hessian).all() and np.all(np.diag(hessian) > 0)):
             break
         units, eps = np.sqrt(np.diag(hessian)), float(jnp.finfo(value.dtype).eps)
-        step = np.linalg.lstsq(hessian / np.outer(units, units), -slope / units, rcond=1e-15)[0]
-        is_solved = np.linalg.norm(hessian @ (step / units) / units + slope / units) <= 0.1 * np.linalg.norm(
-            slope / units
-        )
-        if is_solved and np.linalg.norm(step) <= 1e3 * eps * np.linalg.norm(units * flat):
+        values, axes = np.linalg.eigh(hessian / np.outer(units, units))
+        along, is_known = (slope / units) @ axes, values > 2 * eps  # a smaller curvature is lost in rounding
+        step = -axes @ (along / np.maximum(values, 2 * eps))
+        is_solved = np.linalg.norm(along[~is_known]) <= 10 * eps * np.sqrt(abs(value))
+        if is_solved and abs(slope @ (step / units)) <= (10 * eps * np.linalg.norm(units * flat)) ** 2:
             return x, True
         there = _second_order(problem, within, x, (flat + step / units).astype(value.dtype))
         if not there[1] < value:
