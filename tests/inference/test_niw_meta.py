@@ -165,3 +165,15 @@ def test_the_default_spread_of_forty_parameters_is_calibrated(x32):
     posteriors = [prior.adapt((X[:20], y[:20])) for X, y in tasks[60:]]
     inside = [np.abs(found.x - w) < 1.645 * found.spread for found, w in zip(posteriors, truths[60:], strict=True)]
     assert 0.8 < np.mean(inside) < 0.97  # of 200 intervals at the level 0.9
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:EM still changes", "ignore:64-bit numbers")
+def test_em_finds_the_slope_of_calendar_years(x32):
+    """All tasks have the same rows, so that the best mean is that of least squares, whatever the spreads."""
+    draw, years = np.random.default_rng(0), np.arange(1990.0, 2010)
+    y = 0.4 * (years - 2000) + draw.normal(size=(30, 1)) + draw.normal(size=(30, 20))
+    tasks = [(years[:, None], own) for own in y]
+    prior = niw_meta(lambda x, task: (task[0][:, 0] * x[0] + x[1] - task[1]) ** 2 / 2, np.zeros(2), tasks, steps=300)
+    assert prior.success
+    np.testing.assert_allclose(prior.x, np.polyfit(years, y.mean(axis=0), 1), rtol=5e-3)

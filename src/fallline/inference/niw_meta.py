@@ -26,7 +26,7 @@ network there is none.
 Departures: at a fixed S, the paper's l₀ and n₀ add only a term that falls as they grow. They are at their optimum,
 infinity, and a new task gets the prior N(m₀, S) of the training. The paper gives it the mode V₀/(n₀ + d + 2), which
 collapses for many parameters. Exact curvature, the full form of V, and iterating the two equations of the guarantee
-(EM) are additions.
+(EM) are additions. So is a step of EM that moves all tasks together (`common_shift`).
 
 Use it for many related tasks with a few rows each. The diagonal form ignores that a task's parameters can stand in for
 each other, and then overstates the standard deviation between tasks. SGLD understates it, by any factor, where its few
@@ -39,7 +39,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections.abc import Callable, Sequence
-from typing import Any, ClassVar, Unpack
+from typing import Any, Unpack
 
 import equinox as eqx
 import jax
@@ -49,143 +49,27 @@ import optax
 from jaxtyping import Array, Float, PyTree
 
 from ..core import inputs, trees
-from ..core.calls import Calls
 from ..core.errors import InputError, RunError, check_choice, check_count, check_positive, guard, is_traced, warn
 from ..core.optimizer import optimizer
 from ..core.options import LoopOptions, check_options
-from ..core.problem import Problem
 from ..core.result import Quality, Result
 from ..core.setup import check_key
 from ..core.solution import Solution
-from ..core.solver import Solver, State
+from ..core.solver import Solver
 from ..core.status import OWN_TEST, Ending, Status
 from ..parts.adam import decaying_adam
 from ..parts.column_causes import causes_in
+from ..parts.released_runs import first_format
+from .episodes import EM, Episodes, Evidence, bound, prior_of, summed, wide_spread
 from .expected_loss import ExpectedLoss, Traced, descend, last_quarter
-from .local_posterior import Gaussian, Langevin, Loss, Quadratic, langevin, laplace
+from .local_posterior import Gaussian, Langevin, langevin, laplace
 from .tasks import as_stack, as_stream, as_task, count_rows
 
 __all__ = ["LearntPrior", "TaskPosterior", "niw_meta"]
 
 _MOST_DENSE = 2000  # parameters, where each task has a matrix
 _FEW, _CONVEX = 30, 500  # parameters up to which the curvature is exact by default: for any loss, and for a convex one
-_AT_ONCE = 2**24  # entries of the Hessians of all tasks that are worked on together
-_TOLERANCE, _AT_REST = 1e-4, 1e-2  # changes of the prior in a step of EM: converged, and usable
-
-# ---- learning the prior ----------------------------------------------------------------------------
-
-
-def _prior(x: dict[str, Array]) -> Gaussian:
-    return Gaussian(x["mean"], jnp.exp(x["log_spread"]))
-
-
-def _bound(loss: Loss, posterior: Gaussian, prior: Gaussian, key: Array) -> Float[Array, ""]:
-    """E_q ℓ + KL(q ‖ prior), from one draw."""
-    return loss(posterior.draw(key)) + posterior.divergence(prior)
-
-
-class Episodes(eqx.Module):
-    """The objective on a batch of tasks.
-
-    `tasks` is a function of a key, or has all tasks stacked and filled up to one length; then `lengths` are their own.
-    """
-
-    losses: Traced
-    tasks: Any
-    lengths: Any
-    local: Callable[..., Quadratic]
-    is_full: bool = eqx.field(static=True)
-    batch_size: int = eqx.field(static=True)
-
-    def __call__(self, x: dict[str, Array], key: Array) -> Float[Array, ""]:
-        def episode(keys: Array) -> Array:
-            loss, prior = self._drawn(keys[0]), _prior(x)
-            quadratic = self.local(loss, jax.lax.stop_gradient(prior), self.is_full, keys[1])
-            return _bound(loss, quadratic.posterior(prior), prior, keys[2])
-
-        return jnp.mean(jax.vmap(episode)(jax.random.split(key, (self.batch_size, 3))))
-
-    def of_all(self, fn: Callable[[Loss], Any], size: int) -> Any:
-        """`fn` of the loss of each task, stacked; `size` is the number of parameters."""
-        tasks, at_once = (self.tasks, self.lengths), max(_AT_ONCE // size**2, 1)
-        if len(self.lengths) <= at_once:
-            return jax.vmap(lambda *task: fn(_summed(self.losses, *task)))(*tasks)
-        return jax.lax.map(lambda task: fn(_summed(self.losses, *task)), tasks, batch_size=at_once)
-
-    def _drawn(self, key: Array) -> Loss:
-        if self.lengths is None:
-            return _summed(self.losses, self.tasks(key))
-        i = jax.random.randint(key, (), 0, len(self.lengths))
-        return _summed(self.losses, *jax.tree.map(lambda a: jnp.asarray(a)[i], (self.tasks, self.lengths)))
-
-
-def _summed(losses: Traced, task: PyTree, length: Array | None = None) -> Loss:
-    def loss(theta: Array) -> Array:
-        each = losses(theta, task)
-        return jnp.sum(each, where=None if length is None else jnp.arange(len(each)) < length).astype(theta.dtype)
-
-    return loss
-
-
-class _Evidence(Problem):
-    """The objective on all tasks, each replaced by its exact quadratic. A pass over them counts as one `value`."""
-
-    oracles: ClassVar[frozenset[str]] = frozenset({"value"})
-    measures: ClassVar[tuple[str, ...]] = ("value", "change")
-    measuring: ClassVar[Calls] = Calls(value=1)
-
-    episodes: Episodes
-
-    def look(self, x: dict[str, Array]) -> tuple[dict[str, Array], dict[str, Array]]:
-        """The measures, and the prior with the moments of the posteriors. `change` is in units of the spread."""
-        prior = _prior(x)
-
-        def one(loss: Loss) -> Any:
-            quadratic = laplace(loss, prior, self.episodes.is_full)
-            q = quadratic.posterior(prior)
-            value = loss(quadratic.center) + quadratic.mean_under(q) + q.divergence(prior)
-            return value, q.mean, q.variance, quadratic.missed
-
-        values, means, variances, missed = self.episodes.of_all(one, len(prior.mean))
-        mean, log_spread = means.mean(axis=0), jnp.log(variances.mean(axis=0) + means.var(axis=0)) / 2
-        changes = jnp.concatenate([(mean - prior.mean) / prior.root, log_spread - x["log_spread"], missed])
-        return {"value": values.mean(), "change": jnp.abs(changes).max()}, {"mean": mean, "log_spread": log_spread}
-
-    def measure(self, x: PyTree) -> dict[str, Array]:
-        return self.look(x)[0]
-
-    def value(self, x: PyTree) -> Float[Array, ""]:
-        return self.measure(x)["value"]
-
-
-class _EMState(State):
-    following: dict[str, Array]
-    change: Float[Array, ""]
-
-
-class EM(Solver):
-    """Iterates the equations of a stationary prior."""
-
-    needs: ClassVar[frozenset[str]] = frozenset({"value"})
-
-    def init(self, problem: Any, x: PyTree, *, key: Array | None) -> _EMState:
-        measures, following = problem.look(x)
-        return _EMState(x, Calls(value=1), following, **measures, done=measures["change"] < _TOLERANCE)
-
-    def step(self, problem: Any, state: _EMState, *, key: Array | None) -> _EMState:
-        moved = self.init(problem, state.following, key=key)
-        return dataclasses.replace(moved, calls=state.calls + moved.calls)
-
-
-@eqx.filter_jit
-def _wide_spread(episodes: Episodes, mean: Array) -> Float[Array, " d"]:
-    """A start in the units of the data: how far the tasks pull each coordinate, and how little they know of it."""
-    slopes, curvatures = episodes.of_all(
-        lambda loss: (jax.grad(loss)(mean), jnp.diag(jax.hessian(loss)(mean))), len(mean)
-    )
-    curvature = jnp.abs(curvatures).mean(axis=0)
-    return jnp.where(curvature > 0, jnp.sqrt(1 / curvature + jnp.mean((slopes / curvature) ** 2, axis=0)), 1)
-
+_AT_REST = 1e-2  # the change of the prior in a step of EM that leaves it usable
 
 # ---- a new task ------------------------------------------------------------------------------------
 
@@ -205,11 +89,11 @@ class _Adaptation(eqx.Module):
         return Gaussian(mean + s * x["mean"], s[:, None] * triangle * jnp.exp(jnp.diag(root)))
 
     def __call__(self, x: dict[str, Array], key: Array) -> Float[Array, ""]:
-        return _bound(_summed(self.losses, self.task), self.posterior(x), self.prior, key)
+        return bound(summed(self.losses, self.task), self.posterior(x), self.prior, key)
 
     @eqx.filter_jit
     def exactly(self, is_full: bool) -> tuple[Gaussian, Array]:
-        loss = _summed(self.losses, self.task)
+        loss = summed(self.losses, self.task)
         quadratic = laplace(loss, self.prior, is_full)
         return quadratic.posterior(self.prior), (quadratic.missed < 1e-2) & jnp.isfinite(loss(quadratic.center))
 
@@ -369,8 +253,8 @@ def niw_meta(
       samples a task from a key of `jax.random`.
     - `curvature`: `"sgld"`, or `langevin(…)` with other settings than those for small networks; or `"exact"` for the
       Hessian of a smooth loss, which is Laplace's approximation unless the loss is quadratic. By default it is exact
-      for up to 30 parameters, and up to 500 if the loss is convex. In float32 that needs centered features: calendar
-      years make the Hessian singular.
+      for up to 30 parameters, and up to 500 if the loss is convex. In float32, features may lie up to about 1,000
+      standard deviations from 0, as calendar years do.
     - `form`: of a task's covariance, `"diagonal"` or `"full"`. By default it is full for exact curvature only.
     - `spread`, `batch_size`: for gradient steps, the first standard deviation of the prior and the tasks of a step.
     - `solver`: by default `optimizer(optax.adam, learning_rate=1e-3)`. For exact curvature and a list of tasks the
@@ -420,8 +304,8 @@ def niw_meta(
 
     episodes, mean = Episodes(trace(example), source, lengths, local, is_full, int(batch_size)), trees.flatten(x)
     if is_exact and solver is None and lengths is not None:
-        start = {"mean": mean, "log_spread": jnp.log(_wide_spread(episodes, mean))}
-        problem, solver = _Evidence(episodes), EM()
+        start = {"mean": mean, "log_spread": jnp.log(wide_spread(episodes, mean))}
+        problem, solver = Evidence(episodes, not first_format(options.get("checkpoint"))), EM()
     else:
         start = {"mean": mean, "log_spread": jnp.log(jnp.full_like(mean, spread))}
         problem = ExpectedLoss(episodes, jax.random.fold_in(key, 2**31 - 1), start)
@@ -430,7 +314,7 @@ def niw_meta(
     if isinstance(solver, EM) and steps and run.status.ending in (Ending.STEP_LIMIT, Ending.STALLED):
         change = float(run.measures["change"])
         warn(f"EM still changes by {change:.2g}: raise `steps`, unless a spread tends to 0 or the loss is not smooth")
-    prior = LearntPrior(_prior(run.x), run, functools.partial(_shaped, x, rebuild), trace, is_exact, is_full)
+    prior = LearntPrior(prior_of(run.x), run, functools.partial(_shaped, x, rebuild), trace, is_exact, is_full)
     if callable(tasks) or is_traced((run.status, source)):
         return prior
     causes = causes_in(tasks, lambda tasks: [as_task("tasks", task) for task in tasks], trees.real_dtype(x))
@@ -445,7 +329,7 @@ def _is_convex(losses: Traced, task: PyTree, mean: Array) -> bool:
     if is_traced((task, mean)):
         return False
     near = mean + 0.1 * jax.random.normal(jax.random.key(0), mean.shape, mean.dtype)
-    hessian = np.asarray(jax.jit(jax.hessian(_summed(losses, task)))(near), float)
+    hessian = np.asarray(jax.jit(jax.hessian(summed(losses, task)))(near), float)
     if not np.isfinite(hessian).all():
         return False
     least, *_, most = np.linalg.eigvalsh(hessian)
