@@ -4,6 +4,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from scipy.linalg import block_diag
 from sklearn.linear_model import LogisticRegression, Ridge
 from sklearn.svm import SVC, OneClassSVM
 
@@ -109,8 +110,13 @@ def sites():
 
 @pytest.mark.slow
 def test_models_that_are_merged_by_small_residuals_do_not_count_as_converged(x64):
+    """A ridge, however small, rules out the preconditioning that finds the minimum."""
     with pytest.warns(UserWarning) as said:
-        (found,) = network_lasso_path(Sharded(linear_loss(), sites()), np.zeros(3), [0.1], PATH[:2])
+        found, solved = (
+            network_lasso_path(Sharded(linear_loss(ridge=ridge), sites()), np.zeros(3), [0.1], PATH[:2])[0]
+            for ridge in (1e-12, 0)
+        )
+    assert solved.success and solved.clusters.max() == 2 and solved.value < 0.06 < found.value  # the noise costs 0.06
     assert "origin is far from the values of column 0" in str(said[0].message)
     assert not found.success and "one step lowers the objective" in str(found)
 
@@ -130,3 +136,24 @@ def test_a_node_without_an_edge_has_its_own_model(graph, ends, x64):
     found = train(distance, {"at": np.zeros(2)}, POINTS, network_lasso(1, graph), held_out=0)
     np.testing.assert_allclose(found.x["at"], np.outer(ends, [0.6, 0.8]), atol=5e-3)
     assert found.success
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:64-bit numbers")
+def test_preconditioning_keeps_the_penalty_in_the_users_units(x32):
+    """Two nodes pull at each other with the strength along the difference of their models, where it is stationary."""
+    draw = np.random.default_rng(0)
+    X = draw.normal(size=(2, 40, 2)) * [300, 0.5] + [0, 40]
+    y = np.einsum("ind,id->in", X, [[0.01, 1.0], [-0.01, 3.0]]) + 0.1 * draw.normal(size=(2, 40))
+    rows = np.concatenate([X, np.ones((2, 40, 1))], axis=2)
+    hessians, pulls = rows.mT @ rows / 40, np.einsum("ind,in->id", rows, y) / 40
+    models = np.linalg.solve(hessians, pulls[..., None])[..., 0]
+    for _ in range(5000):  # reweighted least squares
+        spring = 0.05 / np.linalg.norm(models[0] - models[1]) * np.kron([[1, -1], [-1, 1]], np.eye(3))
+        models = np.linalg.solve(block_diag(*hessians) + spring, pulls.ravel()).reshape(2, 3)
+    errors = np.einsum("ind,id->in", rows, models) - y
+    least = np.mean(errors**2, axis=1).sum() / 2 + 0.05 * np.linalg.norm(models[0] - models[1])
+    with pytest.warns(UserWarning, match="standardize=True"):
+        (found,) = network_lasso_path(Sharded(linear_loss(), (X, y)), np.zeros(3), [0.05], [(0, 1)])
+    assert found.success and found.value == pytest.approx(least, rel=2e-3)
+    np.testing.assert_allclose(np.asarray(found.x)[:, :2], models[:, :2], rtol=0.01)

@@ -41,3 +41,20 @@ def test_whole_numbers_cannot_be_attacked():
         train(product, np.ones(2), [np.ones((3, 2), int)], fed_adversarial())
     with pytest.raises(InputError, match="floating inputs"):  # nor are the targets in their place
         train(lambda x, b: b[0] @ x - b[1], np.ones(2), [(np.ones((3, 2), int), np.ones(3))], fed_adversarial())
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:64-bit numbers")
+def test_the_default_radius_follows_each_input_and_a_given_one_does_not():
+    """With |y − (x + δ) w|² for y = x, the best weight is 1 − O(ρ²) up to the radius ρ = E x² / E|x|, and 0 beyond."""
+    inputs = 0.01 * np.random.default_rng(0).normal(size=(2, 200, 1))
+    clients = [(X, X[:, 0]) for X in inputs]
+
+    def squares(w, batch):
+        return (batch[0] @ w - batch[1]) ** 2 / 2
+
+    default = train(squares, np.zeros(1), clients, fed_adversarial(), batch_size=None)
+    assert default.success and abs(default.x[0] - 1) < 0.05 and "standard deviations of each input" in str(default)
+    with pytest.warns(UserWarning, match="far from 1"):
+        given = train(squares, np.zeros(1), clients, fed_adversarial(1.0, radius=0.1), batch_size=None)
+    assert abs(given.x[0]) < 0.01

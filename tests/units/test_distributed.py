@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+from fallline import RunError
 from fallline import distributed as fd
 from fallline import federated as ff
 from units.harness import FEW, check
@@ -42,3 +43,16 @@ def test_network_lasso_path(variant, standardize):
         lambda fit: fits_each_node(variant, fit.x),
         only_flagged=not standardize,
     )
+
+
+def test_co2_overlapped(variant):
+    """It takes the steps of `minimize`, in the user's units."""
+    rows, y = variant.values(TABLE[:3]), CLEAN[:3]
+
+    def model():
+        try:
+            return np.asarray(fd.co2_overlapped(fd.Sharded(fd.linear_loss(), (rows, y)), np.zeros(4), fd.co2()), float)
+        except RunError:
+            return np.full(4, np.nan)
+
+    check(variant, model, lambda x: np.std(rows @ x[:3] + x[3] - y) < 0.15, only_flagged=True)

@@ -35,8 +35,9 @@ METHODS = {
     "unreliable_network": fd.unreliable_network,
     "decentralized_noise": fd.decentralized_noise,
 }
-# The radius of an attack is in the units of the inputs, and a private method may not measure them.
-ONLY_FLAGGED = {"fed_adversarial": ff.fed_adversarial, "diff2": lambda: fd.diff2(epsilon=50.0, clip=20.0)}
+# An attack and privacy both cost accuracy. A private method may not measure the units of the inputs.
+ATTACKED = {"fed_adversarial": ff.fed_adversarial}
+ONLY_FLAGGED = {"diff2": lambda: fd.diff2(epsilon=50.0, clip=20.0)}
 
 
 def squares(x, batch):
@@ -61,14 +62,14 @@ def regress(variant, method, **options):
     return ff.train(squares, start, clients_of(variant, TARGETS), method, held_out=0, key=0, evaluate=True, **options)
 
 
-@pytest.mark.parametrize("name", METHODS | ONLY_FLAGGED)
+@pytest.mark.parametrize("name", METHODS | ATTACKED | ONLY_FLAGGED)
 def test_a_regression(name):
     is_flagged, options = name in ONLY_FLAGGED, {"rounds": 32} if name == "fzoos" else {}  # its rounds are costly
     for variant in VARIANTS if name == "fed_avg" else RAW:
         check(
             variant,
-            lambda variant=variant: regress(variant, (METHODS | ONLY_FLAGGED)[name](), **options),
-            lambda fit, variant=variant: excess(variant, fit.x["w"], fit.x["b"]) < (3 if is_flagged else 1.15),
+            lambda variant=variant: regress(variant, (METHODS | ATTACKED | ONLY_FLAGGED)[name](), **options),
+            lambda fit, variant=variant: excess(variant, fit.x["w"], fit.x["b"]) < (1.15 if name in METHODS else 3),
             only_flagged=is_flagged,
         )
 

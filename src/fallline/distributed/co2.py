@@ -49,13 +49,23 @@ from ..core import model_state, trees
 from ..core.array_file import read_arrays
 from ..core.calls import Calls, strong
 from ..core.checkpoint import Checkpoint, Keeper, restore
-from ..core.errors import InputError, RunError, check_choice, check_count, check_flag, check_fraction, check_positive
+from ..core.errors import (
+    InputError,
+    RunError,
+    check_choice,
+    check_count,
+    check_flag,
+    check_fraction,
+    check_positive,
+    warn,
+)
 from ..core.hosts import Hosts
 from ..core.placement import shardings_of, with_shardings
 from ..core.problem import Problem
 from ..core.run_identity import identify
 from ..core.setup import prepare
 from ..core.solver import State, begin
+from ..parts.column_causes import causes_in
 from .client import at_round, check_optimizer, check_step_size, descend
 from .federation import STEP_SIZE, Answer, Method, left_open
 from .replicas import copies, naming
@@ -231,6 +241,17 @@ def co2(
     return CO2(*numbers, form, overlap, optimizer, measured=measured)
 
 
+def _warn_of_units(problem: Sharded, dtype: Any) -> None:
+    """Warn of what spoils the default step size, in the rows that this process has."""
+    rows = getattr(problem, "rows", problem.data)
+    here = [a.addressable_data(0) if isinstance(a, jax.Array) else a for a in jax.tree.leaves(rows)]
+    if not hasattr(problem, "rows"):  # the first axis is that of the workers
+        here = [a.reshape(-1, *a.shape[2:]) for a in map(np.asarray, here) if a.ndim > 1]
+    causes = causes_in([[np.asarray(a) for a in here if trees.is_floating(a)]], lambda parts: parts, dtype)
+    for cause in (*causes.lasting, *(f"{cause}: standardize the columns, or use `train`" for cause in causes.of_units)):
+        warn(f"data: {cause}")
+
+
 def co2_overlapped(
     problem: Sharded,
     x0: PyTree,
@@ -247,12 +268,15 @@ def co2_overlapped(
 
     **Returns:** the model after the last exchange, in the form of `x0`.
 
-    **Raises:** `InputError` as `minimize`, and for another solver; `RunError` naming the workers who sent NaN.
+    **Raises:** `InputError` as `minimize`, and for another solver; `RunError` naming the workers who sent NaN. Without
+    a step size it warns of columns in units for which the default is not made: unlike `train` it does not measure one.
     """
     if not (isinstance(solver, CO2) and solver.overlap):
         raise InputError("solver", trees.describe(solver), "co2(…) with overlap=True")
     check_count("rounds", rounds, 1)
     setup: Any = prepare(problem, x0, solver, (), False, rounds, None, key, None, None)
+    if solver.measured:
+        _warn_of_units(problem, trees.real_dtype(setup.x))
     problem, solver, key, is_wide = setup.problem, setup.solver, setup.settings.key, jax.config.read("jax_enable_x64")
 
     def send(pending: Array) -> Array:

@@ -20,7 +20,7 @@ from .replicas import full_gradient, stacked
 from .sharded import Sharded
 from .slopes import MOST_DENSE, example_gradients, with_mean_inputs
 
-__all__ = ["features_of", "in_standard_units", "in_users_units", "lower_value", "standardized"]
+__all__ = ["features_of", "in_standard_units", "in_users_units", "lower_value", "penalty_metric", "standardized"]
 
 _ROWS = 4096  # whose gradients give the shape of the losses
 _DAMPINGS = 4
@@ -61,6 +61,12 @@ def in_standard_units(x: Any, center: Any, scale: Any) -> np.ndarray:
 def in_users_units(z: Any, center: Any, scale: Any) -> np.ndarray:
     """The inverse of `in_standard_units`."""
     return in_standard_units(z, -np.asarray(center, np.float64) / scale, 1 / np.asarray(scale, np.float64))
+
+
+def penalty_metric(center: Any, scale: Any, dtype: Any) -> tuple[Float[np.ndarray, "d d"], Float[np.ndarray, " d"]]:
+    """Orthogonal axes and weights with ‖(z @ axes) · weights‖ = ‖`in_users_units`(z)‖."""
+    axes, weights, _ = np.linalg.svd(in_users_units(np.eye(len(scale) + 1), center, scale))
+    return axes.astype(dtype), weights.astype(dtype)
 
 
 @eqx.filter_jit

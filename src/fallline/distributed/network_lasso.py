@@ -33,14 +33,15 @@ its own nodes, and all receive the models and update every edge.
 Use it where each node has too few rows for a model of its own, the nodes fall into unknown groups, and the graph
 mostly joins those of one group. It keeps four vectors of the size of a model for each edge.
 The penalty measures all coordinates in one unit, so the units of the features are part of the problem: a warning names
-those that decide it, and `standardize=True` evens them out. For up to 200 parameters, a run has converged only if no
-step in the metric of the losses lowers its objective by 1%.
+those that decide it, and `standardize=True` evens them out. Without it, a `linear_loss` that has no ridge is then
+solved in standardized variables, with the norm that keeps the penalty the same. For up to 200 parameters, a run has
+converged only if no step in the metric of the losses lowers its objective by 1%.
 """
 
 from __future__ import annotations
 
 import dataclasses
-from typing import Any, ClassVar, NamedTuple, TypedDict, Unpack
+from typing import Any, ClassVar, TypedDict, Unpack
 
 import equinox as eqx
 import jax
@@ -57,64 +58,19 @@ from ..core.problem import Problem
 from ..core.result import Quality, Result
 from ..core.solver import with_array_numbers
 from ..core.status import Ending, Status
+from ..parts.ellipsoids import shrink_weighted
 from ..parts.scaling import column_scales, warn_if_unscaled
 from .federation import Answer
 from .graphs import as_graph, components, graph_for
-from .lasso_checks import features_of, in_standard_units, in_users_units, lower_value, standardized
+from .lasso_checks import features_of, in_standard_units, in_users_units, lower_value, penalty_metric, standardized
+from .lasso_problem import Admm, Coupled, LassoState
 from .node_problems import LinearLoss, node_of
-from .replicas import OnGraph, ReplicaState, copies, mean_model, stacked
+from .replicas import OnGraph, copies, mean_model, stacked
 from .sharded import Sharded
 
 __all__ = ["Clustered", "Coupled", "NetworkLasso", "network_lasso", "network_lasso_path"]
 
 _BALANCE_EVERY, _BALANCE_UNTIL, _IMBALANCE = 5, 1000, 3
-
-
-class Admm(NamedTuple):
-    """What ADMM carries besides the models. `force`, the largest dual residual so far, is a unit for gradients."""
-
-    z: Float[Array, "2 edges d"]
-    u: Float[Array, "2 edges d"]
-    have_met: Bool[Array, " edges"]
-    rho: Float[Array, ""]
-    force: Float[Array, ""]
-    memories: PyTree
-
-
-class LassoState(ReplicaState):
-    """The state after a round; `residual` is the larger one of the two relative residuals."""
-
-    admm: Admm
-    rounds: Int[Array, ""]
-    residual: Float[Array, ""]
-
-
-class Coupled(Problem):
-    """The objective of the network lasso over the number of nodes, as a function of the stacked models."""
-
-    oracles: ClassVar[frozenset[str]] = frozenset({"value", "workers"})
-    measures: ClassVar[tuple[str, ...]] = ("value",)
-    measuring: ClassVar[Calls] = Calls(value=1)
-
-    nodes: Sharded
-    method: NetworkLasso
-
-    @property
-    def prices(self) -> Any:
-        return self.nodes.prices
-
-    def value(self, x: PyTree) -> Float[Array, ""]:
-        def loss(model: PyTree, own: PyTree) -> Array:
-            batch = self.nodes.all_of(own)
-            return jnp.sum(batch.weights * self.nodes.losses(model, batch.rows))
-
-        v = jax.vmap(trees.flatten)(x)
-        (i, j), strengths = self.method.edges(len(v))
-        penalties = strengths * self.method.penalty(jnp.linalg.norm(v[i] - v[j], axis=1))
-        return (jnp.sum(self.nodes.workers.gathered(loss, x, self.nodes.data)) + jnp.sum(penalties)) / len(v)
-
-    def measure(self, x: PyTree) -> dict[str, Float[Array, ""]]:
-        return {"value": self.value(x)}
 
 
 def _parts(problem: Any, x: PyTree) -> tuple[Sharded, PyTree]:
@@ -125,7 +81,8 @@ def _parts(problem: Any, x: PyTree) -> tuple[Sharded, PyTree]:
 class NetworkLasso(OnGraph):
     """See `network_lasso`. `warm` is where the run for another strength has ended.
 
-    `prepared` sets `units`, the centers and scales of standardized features, and `doubts`, its warnings.
+    `prepared` sets `units`, the centers and scales of standardized features, and `doubts`, its warnings. If it
+    `preconditions`, it may set them with a `metric`: axes and weights in which the penalty is that of the user's units.
     """
 
     runs_on_mesh: ClassVar[bool] = True
@@ -138,12 +95,30 @@ class NetworkLasso(OnGraph):
     standardize: bool = eqx.field(static=True, default=False)
     units: Any = None
     doubts: tuple[str, ...] = eqx.field(static=True, default=())
+    preconditions: bool = eqx.field(static=True, default=True)
+    metric: Any = None
 
     def edges(self, nodes: int) -> tuple[Int[Any, "2 edges"], Float[Any, " edges"]]:
         """The ends of the edges, and λ a_jk."""
         graph = graph_for(nodes, None) if self.graph is None else self.graph
         weights = graph.weights * (nodes / graph.edges.size if self.graph is None else 1)
         return graph.edges.T, self.strength * weights
+
+    def lengths(self, differences: Float[Array, "edges d"]) -> Float[Array, " edges"]:
+        """The distances between the models at the ends of each edge."""
+        if self.metric is not None:
+            differences = jnp.matmul(differences, self.metric[0], precision="highest") * self.metric[1]
+        return jnp.linalg.norm(differences, axis=1)
+
+    def moves(self, differences: Float[Array, "edges d"], pulls: Array) -> tuple[Array, Bool[Array, " edges"]]:
+        """By how much the copies at the ends of each edge move toward each other, and whether they meet."""
+        if self.metric is not None:
+            along = differences @ self.metric[0]
+            left = jax.vmap(shrink_weighted, (0, None, 0))(along, self.metric[1], pulls)
+            return (along - left) @ self.metric[0].T / 2, ~left.any(axis=1)
+        distances = self.lengths(differences)
+        left = self.shrunk(distances, pulls)
+        return ((1 - left / jnp.where(distances > 0, distances, 1)) / 2)[:, None] * differences, left == 0
 
     def penalty(self, distances: Array) -> Array:
         """The penalty of edges of the strength 1."""
@@ -179,14 +154,15 @@ class NetworkLasso(OnGraph):
         v, memories, errors, gradients = nodes.workers.gathered(solve, nodes.data, v, memories, rho * degrees, centers)
 
         wanted = v[ends] + u
-        distances = jnp.linalg.norm(wanted[0] - wanted[1], axis=1)
-        left = self.shrunk(distances, (2 * strengths / rho).astype(v.dtype))
-        move = ((1 - left / jnp.where(distances > 0, distances, 1)) / 2)[:, None] * (wanted[0] - wanted[1])
+        move, have_met = self.moves(wanted[0] - wanted[1], (2 * strengths / rho).astype(v.dtype))
         u = jnp.stack([move, -move])
         z = wanted - u
 
         size, floats = jnp.sqrt(degrees @ jnp.sum(v**2, axis=1)), jnp.finfo(v.dtype)
         primal = (trees.norm(u - state.admm.u) + jnp.sqrt(degrees @ errors**2)) / (size + floats.tiny)
+        if self.metric is not None:  # it can make much of a residual that is small in these variables
+            paid, apart = (strengths @ self.lengths(a[0] - a[1]) for a in (z, u - state.admm.u))
+            primal = jnp.maximum(primal, jnp.where(have_met.all(), 0, apart / (10 * paid + floats.tiny)))
         dual = rho * (
             trees.norm((z - before, is_alone * (v - centers))) + floats.eps * size
         )  # a step that is rounded away proves nothing
@@ -195,7 +171,7 @@ class NetworkLasso(OnGraph):
         rounds, residual = state.rounds + 1, jnp.maximum(primal, dual)
         factor = jnp.where(primal > _IMBALANCE * dual, 2, jnp.where(dual > _IMBALANCE * primal, 0.5, 1))
         if self.log_scale is not None:  # where the problems of the edges are not convex, clusters can flicker
-            flickers = jnp.any((left == 0) != state.admm.have_met)
+            flickers = jnp.any(have_met != state.admm.have_met)
             factor = jnp.where(
                 rho * self.log_scale**2 < 4 * jnp.max(strengths), jnp.maximum(factor, 1 + flickers), factor
             )
@@ -205,7 +181,7 @@ class NetworkLasso(OnGraph):
             x=stacked(v, like) if isinstance(problem, Coupled) else mean_model(v, like),
             calls=strong(state.calls + Calls(local_gradient=jnp.sum(gradients))),
             replicas=v,
-            admm=Admm(z, u / factor, left == 0, rho * factor, force, memories),
+            admm=Admm(z, u / factor, have_met, rho * factor, force, memories),
             rounds=rounds,
             residual=residual,
             done=None if state.done is None else residual <= self.tolerance,
@@ -223,16 +199,17 @@ class NetworkLasso(OnGraph):
         solver, loss, dtype = self, problem.loss, trees.real_dtype(x)
         if self.standardize and not isinstance(loss, LinearLoss):
             raise InputError("standardize", True, "False, or a linear_loss, whose features are known")
-        if self.standardize and isinstance(loss, LinearLoss):
+        if not self.standardize and isinstance(loss, LinearLoss) and (self.strength > 0 or loss.ridge > 0):
+            doubts = warn_if_unscaled("data", features_of(problem), origin_matters=True)
+            solver = dataclasses.replace(self, doubts=doubts)
+        keeps_penalty = self.preconditions and bool(solver.doubts) and self.log_scale is None
+        if isinstance(loss, LinearLoss) and (self.standardize or (keeps_penalty and loss.ridge == 0)):
             scales = column_scales(features_of(problem))
             center = scales.center * (loss.kind != "one-class")  # which separates the rows from the origin
             problem = standardized(problem, dataclasses.replace(scales, center=center), dtype)
-            solver = dataclasses.replace(self, units=(center, scales.scale))
+            metric = None if self.standardize else penalty_metric(center, scales.scale, dtype)
+            solver = dataclasses.replace(solver, units=(center, scales.scale), metric=metric)
             x = in_standard_units(x, center, scales.scale)
-        elif isinstance(loss, LinearLoss) and (self.strength > 0 or loss.ridge > 0):
-            solver = dataclasses.replace(
-                self, doubts=warn_if_unscaled("data", features_of(problem), origin_matters=True)
-            )
         posed = Coupled(problem, with_array_numbers(solver, dtype))
         solver.check(posed, x)
         return posed, copies(x, problem.workers.count), solver

@@ -26,6 +26,7 @@ the model with a stronger attack than it was trained with: `fallline.networks.ro
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections.abc import Callable
 from typing import Any, ClassVar, Unpack
@@ -33,6 +34,7 @@ from typing import Any, ClassVar, Unpack
 import equinox as eqx
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jaxtyping import Array, PyTree
 
 from ..core import trees
@@ -40,22 +42,39 @@ from ..core.calls import Calls
 from ..core.errors import InputError, check_count, check_nonnegative, check_positive
 from ..distributed.sharded import Batch
 from ..parts.attack import worst_inputs
+from ..parts.scaling import column_scales, unscaled
+from .clients import Clients
+from .conditioning import sample_of
 from .local import FedAvg, LocalOptions, Visit, as_box, settings
 
 __all__ = ["fed_adversarial"]
 
+_RADIUS = 0.1
+_USUAL = 0.1, 5.0  # the largest standard deviation of inputs for which the default radius is in their own units
+
 
 class ProjectedAscent(eqx.Module):
-    """The default adversary. An input outside of the box is not moved further from it."""
+    """The default adversary. An input outside of the box is not moved further from it.
+
+    With `units`, one for each entry of an input, radius and step size are multiples of these.
+    """
 
     radius: Any
     steps: Any
     step_size: Any
     box: Any
     p: float = eqx.field(static=True)
+    units: Any = None
 
     def __call__(self, losses: Callable[[Array], Array], inputs: Array, key: Array) -> Array:
-        low, high = (jnp.minimum(self.box[0], inputs), jnp.maximum(self.box[1], inputs)) if self.box else (None, None)
+        if self.units is None:
+            return self._worst(losses, inputs, self.box, key)
+        box = self.box and tuple((bound - inputs) / self.units for bound in self.box)
+        moves = self._worst(lambda moves: losses(inputs + self.units * moves), jnp.zeros_like(inputs), box, key)
+        return inputs + self.units * moves
+
+    def _worst(self, losses: Callable[[Array], Array], inputs: Array, box: Any, key: Array) -> Array:
+        low, high = (jnp.minimum(box[0], inputs), jnp.maximum(box[1], inputs)) if box else (None, None)
         found, _ = worst_inputs(
             losses,
             inputs,
@@ -71,7 +90,10 @@ class ProjectedAscent(eqx.Module):
 
 
 class FedAdversarial(FedAvg):
-    """See the module's docstring. `evaluations` of the loss in one attack count as gradients."""
+    """See the module's docstring. `evaluations` of the loss in one attack count as gradients.
+
+    With `has_default_attack`, `prepared` may measure the units of its radius.
+    """
 
     minimizes: ClassVar[bool] = False
 
@@ -79,6 +101,25 @@ class FedAdversarial(FedAvg):
 
     adversary: Any
     evaluations: Any
+    has_default_attack: Any = False
+
+    def deployed(self) -> FedAdversarial:
+        return dataclasses.replace(self, has_default_attack=False)  # no party sees all inputs
+
+    def prepared(self, problem: Any, x: PyTree, rounds: int) -> tuple[Any, PyTree, FedAdversarial]:
+        if not (self.has_default_attack and self.measured and isinstance(problem, Clients)):
+            return problem, x, self
+        inputs = np.asarray(_inputs(sample_of(problem, trees.real_dtype(x)).pooled.rows)[0])
+        scales = column_scales(inputs)
+        spreads = np.where(scales.constant, 0, scales.scale)
+        if not spreads.any() or (_USUAL[0] < spreads.max() < _USUAL[1] and not unscaled(inputs)):
+            return problem, x, self
+        units = np.where(scales.constant, spreads[~scales.constant].min(), spreads).astype(inputs.dtype)
+        return problem, x, dataclasses.replace(self, adversary=dataclasses.replace(self.adversary, units=units))
+
+    def remarks(self, problem: Any, state: Any) -> tuple[str, ...]:
+        is_measured = isinstance(self.adversary, ProjectedAscent) and self.adversary.units is not None
+        return (f"the radius of the attack is {_RADIUS} standard deviations of each input",) * is_measured
 
     def direction(self, visit: Visit, y: PyTree, batch: Batch, key: Array) -> tuple[Array, PyTree]:
         inputs, with_inputs = _inputs(batch.rows)
@@ -102,7 +143,7 @@ def _inputs(rows: PyTree) -> tuple[Array, Callable[[Array], PyTree]]:
 
 def fed_adversarial(
     step_size: Any = None,
-    radius: float = 0.1,
+    radius: float | None = None,
     *,
     p: float = math.inf,
     attack_steps: int = 5,
@@ -118,7 +159,9 @@ def fed_adversarial(
     its sorted keys.
 
     **Arguments:**
-    - `radius`: ρ, in the units of the inputs and in the norm `p`, 2 or infinity. With 0 the method is FedAvg.
+    - `radius`: ρ, in the units of the inputs and in the norm `p`, 2 or infinity. With 0 the method is FedAvg. By
+      default it is 0.1. If no step size is given either, and the inputs are far from standardized, `train` takes that
+      in standard deviations of each input, and says so.
     - `attack_steps`, `attack_step_size`: the number of steps of the ascent, and their length; by default it falls.
     - `lower`, `upper`: bounds on the inputs.
     - `adversary`: your own instead, `(losses, inputs, key) -> inputs`, where `losses(inputs)` has one loss for each row
@@ -141,7 +184,8 @@ def fed_adversarial(
     [ 2. -1.]
     ```
     """
-    check_nonnegative("radius", radius)
+    has_default_attack = radius is None and attack_step_size is None and adversary is None
+    check_nonnegative("radius", radius := _RADIUS if radius is None else radius)
     check_count("attack_steps", attack_steps, 1)
     if not isinstance(p, int | float) or p not in (2, math.inf):
         raise InputError("p", repr(p), "2 or infinity")
@@ -154,4 +198,5 @@ def fed_adversarial(
         **settings(step_size, options),
         adversary=adversary or ProjectedAscent(1.0 * radius, int(attack_steps), attack_step_size, box, p),
         evaluations=int(attack_steps) + (0 if adversary else 2),  # ours also looks at the inputs and at its last point
+        has_default_attack=has_default_attack,
     )

@@ -124,6 +124,8 @@ def train(
             return callback(dataclasses.replace(seen, point=lambda: user.export(variables(seen.point()))))
 
         options["callback"] = show
+    if isinstance(solver, NetworkLasso) and (callback or first_format(options.get("checkpoint"))):
+        solver = dataclasses.replace(solver, preconditions=False)  # they would see its own variables
     if isinstance(solver, Method):
         posed, start, solver = solver.prepared(posed, start, rounds)
     options.setdefault("every", 10)
