@@ -157,3 +157,11 @@ def test_labels_may_be_0_and_1():
     x = np.array([[-2.0], [-1], [1], [2]])
     values = [convex_relu(x, [low, low, 1, 1], loss="logistic", steps=50).value for low in (0, -1)]
     assert values[0] == values[1]
+
+
+@pytest.mark.slow
+def test_a_column_in_large_units_still_gets_its_proof():
+    x = np.random.default_rng(0).normal(size=(7, 2))
+    with pytest.warns(UserWarning, match="standardize=True"):
+        found = convex_relu(x * [1e3, 1], np.abs(x[:, 0]) - 2 * np.abs(x[:, 1]))
+    assert found.success and found.bound <= found.value < 1.01 * found.bound

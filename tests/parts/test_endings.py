@@ -7,7 +7,7 @@ import jax
 import numpy as np
 import pytest
 
-from fallline import recovery, transport
+from fallline import clustering, landscape, networks, recovery, transport
 from fallline.core.progress import Bar
 
 pytestmark = pytest.mark.slow
@@ -40,3 +40,66 @@ def test_chunks(run, monkeypatch):
     early = run()
     assert early.status.name == "interrupted" and 0 < int(early.steps) <= 50
     assert np.isfinite(early.x).all()
+
+
+def newton():
+    return transport.sinkhorn_newton_sparse(*POINTS)
+
+
+def sparse():
+    return transport.sparsity_constrained_ot(*POINTS, k=3)
+
+
+def sampled():
+    return transport.sparsity_constrained_ot(*POINTS, k=3, batch_size=6, steps=40)
+
+
+def few_shot():
+    points = np.random.default_rng(0).normal(size=(60, 2)).astype("f")
+    return clustering.transductive_few_shot(points, np.r_[0, 1, 2, np.full(57, -1)])
+
+
+def relu():
+    return networks.convex_relu(POINTS[0, :6], np.abs(POINTS[0, :6, 0]), steps=300)
+
+
+@pytest.mark.parametrize(
+    ("run", "module", "first", "figure"),
+    [
+        (newton, "transport.sinkhorn_newton_sparse", 0, "cost"),
+        (sparse, "transport.sparse_dual", 1, "bound"),
+        (sampled, "transport.sparse_dual", 1, "bound"),
+        (few_shot, "clustering.transductive_few_shot", 1, "energy"),
+        (relu, "networks.admm", 50, "value"),
+    ],
+)
+def test_chunks_that_follow_from_the_size_of_a_problem(run, module, first, figure, monkeypatch):
+    whole = run()
+    monkeypatch.setattr(importlib.import_module(f"fallline.{module}"), "_CHUNK", 1)
+    chunked = run()
+    assert int(chunked.steps) == int(whole.steps) > first and chunked.status.name == whole.status.name
+    assert float(getattr(chunked, figure)) == pytest.approx(float(getattr(whole, figure)), rel=1e-5)
+
+    monkeypatch.setattr(Bar, "update", lambda *_: signal.raise_signal(signal.SIGINT))
+    early = run()
+    assert early.status.name == "interrupted" and int(early.steps) == first
+    assert np.isfinite(float(getattr(early, figure)))
+    if run is newton:
+        assert early.eta == whole.eta and not early.success
+
+
+def test_a_plan_that_is_not_stored_ends_at_ctrl_c(monkeypatch):
+    monkeypatch.setattr("fallline.transport.groups._GROUPS", 4)
+    monkeypatch.setattr("fallline.transport.cost.ONE_BLOCK", 1)
+    monkeypatch.setattr(Bar, "update", lambda *_: signal.raise_signal(signal.SIGINT))
+    early = transport.sinkhorn_newton_sparse(POINTS[0], POINTS[1, :11])
+    assert early.status.name == "interrupted" and int(early.steps) == 8 and np.isfinite(early.x).all()
+
+
+def test_an_attention_path_keeps_the_radii_before_ctrl_c(monkeypatch):
+    problem = POINTS.reshape(8, 3, 2), np.ones((8, 1)), np.ones(8), np.array([1.0, 0.0])
+    whole = landscape.attention_path(*problem, radii=[1, 2, 4])
+    monkeypatch.setattr(Bar, "update", lambda *_: signal.raise_signal(signal.SIGINT))
+    early = landscape.attention_path(*problem, radii=[1, 2, 4])
+    assert whole.success and early.status.name == "interrupted" and not early.success
+    np.testing.assert_array_equal(early.weights, whole.weights[:1])

@@ -24,19 +24,13 @@ FORMULAS = """
 PARTS = {
     "completion_least_squares": "matrix_completion",
     "conjugate_directions": "deep_conjugate_direction",
-    "optimistic_omd": "play_stream",
     "policy_gradient": "normalized_policy_gradient",
     "projected_power": "phase_synchronization",
     "subgradient": "subgm_robust_recovery",
     "team_ppo": "bayesian_network_actor_critic",
     "trimmed_gradient": "robust_pca",
 }
-# These can depend on units, and have no test here yet.
-UNTESTED = """
-    birth_death co2_overlapped diversify hat_network learn_directions mean_field_flow mean_field_sgd
-    overparam_matrix_sensing periodic_neural_pde sq_advantage wirtinger
-"""
-EXEMPT = frozenset({*WITHOUT_DATA.split(), *FORMULAS.split(), *PARTS, *UNTESTED.split()})
+EXEMPT = frozenset({*WITHOUT_DATA.split(), *FORMULAS.split(), *PARTS})
 
 
 @functools.cache
@@ -63,4 +57,6 @@ def needs_a_step_size(function):
     required = {key for key, parameter in parameters.items() if parameter.default is parameter.empty}
     # These two have None in the place of a step size that follows from constants, which must then be given.
     is_probe = name == "dynamical_stability"  # its step size is what it is asked about
-    return (bool(required & {"step_size", "learning_rate"}) and not is_probe) or name in ("last_iterate", "mem_sgd")
+    is_wrapper = name == "birth_death"  # of the user's optimizer, which has the step size
+    is_required = bool(required & {"step_size", "learning_rate"}) and not is_probe
+    return is_required or is_wrapper or name in ("last_iterate", "mem_sgd")

@@ -204,7 +204,6 @@ def test_attention_path(variant, standardize):
         variant,
         lambda: landscape.attention_path(tokens, np.ones((6, 1)), np.ones(6), head, standardize=standardize),
         is_right,
-        only_flagged=not standardize,
     )
 
 
@@ -296,4 +295,26 @@ def test_relu_local_optimality(variant):
         variant,
         lambda: [landscape.relu_local_optimality(absolute_errors, w, args=(rows, y)) for w in (best, 0 * best)],
         lambda found: found[0].descent is None and found[1].descent is not None,
+    )
+
+
+def test_diversify(variant):
+    """Eight units in a plane keep their norms, and point evenly in all directions."""
+    rows = variant.values(TABLE[:8, :2])
+
+    def is_right(found):
+        angles = np.sort(np.arctan2(*np.asarray(found, float).T))
+        is_even = np.allclose(np.diff(angles), np.pi / 4, atol=0.1)
+        return is_even and np.allclose(np.linalg.norm(found, axis=1), np.linalg.norm(rows, axis=1), rtol=1e-3, atol=0)
+
+    check(variant, lambda: landscape.diversify(variant.given(TABLE[:8, :2])), is_right)
+
+
+def test_sq_advantage(variant):
+    rows, labels = variant.values(TABLE), TABLE[:, 0] > 0
+    largest = np.max(np.abs(rows[labels].mean(axis=0) - rows[~labels].mean(axis=0)) / rows.std(axis=0))
+    check(
+        variant,
+        lambda: landscape.sq_advantage((variant.given(TABLE), 1 * labels), lambda x: x),
+        lambda found: is_close(found.largest, largest),
     )

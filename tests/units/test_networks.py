@@ -1,11 +1,16 @@
 """Networks that are trained on columns in other units."""
 
+import functools
+
+import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 import scipy.sparse
 
-from fallline import networks
+from fallline import minimize, networks, optimizer
+from fallline.networks.units import Outgoing
 from units.harness import VARIANTS, check
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("variant", VARIANTS, ids=str)]
@@ -196,3 +201,91 @@ def test_shallow_to_cnn(variant):
         return np.allclose(outputs, np.abs(TABLE[:8, 0]) + np.maximum(TABLE[:8, 1], 0), atol=0.05)
 
     check(variant, lambda: networks.shallow_to_cnn(two_layers(variant), radius=np.abs(rows).max()), is_right)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("smoothness", [1, 2])
+def test_hat_network(variant, smoothness):
+    """The function has values in other units."""
+    size, level, points = variant.scale(1)[0], variant.shift(1)[0], np.random.default_rng(1).random((20, 2))
+    check(
+        variant,
+        lambda: networks.hat_network(lambda x: level + size * x[0] * x[1], 2, 2, smoothness=smoothness),
+        lambda model: np.allclose((predicted(model, points) - level) / size, points.prod(axis=1), atol=0.05),
+    )
+
+
+def test_periodic_neural_pde(variant):
+    """−u″ + u = f, for a source in other units."""
+    size, level = variant.scale(1)[0], variant.shift(1)[0]
+
+    def is_right(found):
+        with jax.enable_x64(True):
+            return np.allclose(
+                (np.ravel(found.network(LINE)) - level) / size, np.cos(2 * np.pi * LINE[:, 0]), atol=0.01
+            )
+
+    amplitudes = [level, size * (4 * np.pi**2 + 1)]
+    check(variant, lambda: networks.periodic_neural_pde([[0], [1]], amplitudes, [0, 1]), is_right)
+
+
+def pulled(center, particles):
+    """Each coordinate falls toward the center at its own rate."""
+    return jnp.mean(jnp.sum(jnp.array([0.2, 3.0]) * (particles - center) ** 2, axis=1)) / 2
+
+
+def test_mean_field_flow(variant):
+    risk = jax.tree_util.Partial(pulled, np.float32(variant.shift(2)))
+    expected = variant.restore(variant.values(TABLE[:8])) * np.exp([-0.2, -3.0])
+    check(
+        variant,
+        lambda: networks.mean_field_flow(risk, variant.given(TABLE[:8]), [1.0]),
+        lambda path: np.allclose(variant.restore(path.x), expected, atol=1e-3, rtol=1e-3),
+    )
+
+
+def squared_error(layers, rows, y):
+    (first, bias), (last, offset) = layers
+    return jnp.mean((jnp.maximum(rows @ first.T + bias, 0) @ last[0] + offset - y) ** 2)
+
+
+AXES = [(0, 0), (Outgoing(1), -1)]
+RULES = {
+    "birth_death": networks.birth_death(optax.adam(0.01), AXES, quench=300),
+    "mean_field_sgd": networks.mean_field_sgd(0.1, AXES),
+}
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("name", RULES)
+def test_an_update_rule_for_wide_layers(variant, name):
+    """Its step size is the user's, in the user's units. It must not call a wrong answer converged."""
+    draw, y = np.random.default_rng(1), np.abs(TABLE[:, 0]) + TABLE[:, 1]
+    start = [(draw.normal(size=(16, 2)), np.zeros(16)), (draw.normal(size=(1, 16)) / 16, np.zeros(1))]
+    check(
+        variant,
+        lambda: minimize(squared_error, start, optimizer(RULES[name]), args=(variant.values(TABLE), y), steps=500),
+        lambda run: run.value < 0.05 * np.var(y),
+        needs_tuning=True,
+    )
+
+
+LAPLACIAN = scipy.sparse.diags([-1.0, 2.0, -1.0], [-1, 0, 1], (16, 16))
+
+
+@functools.cache
+def learned_directions(factor):
+    return networks.learn_directions(factor * LAPLACIAN, (16,), examples=256, steps=600, channels=8, levels=3)
+
+
+@pytest.mark.release
+def test_learn_directions(variant):
+    """The operator is in other units. A direction is right if it gains twice what the residual gains."""
+
+    def removed(r, d):
+        return (r @ d) ** 2 / (d @ (LAPLACIAN @ d)) / (r @ np.linalg.solve(LAPLACIAN.toarray(), r))
+
+    def is_right(network):
+        return sum(removed(r, np.asarray(network(r), float)) - 2 * removed(r, r) for r in TABLE.reshape(-1, 16)) > 0
+
+    check(variant, lambda: learned_directions(variant.scale(1)[0]), is_right)

@@ -43,11 +43,20 @@ import numpy as np
 from jaxtyping import Array, Float, Int
 
 from ..core import trees
-from ..core.errors import InputError, check_choice, check_count, check_flag, check_nonnegative, is_traced
+from ..core.errors import (
+    InputError,
+    check_choice,
+    check_count,
+    check_flag,
+    check_nonnegative,
+    is_traced,
+    is_transformed,
+)
 from ..core.inputs import as_float64, as_floats
 from ..core.result import Quality, Result
 from ..core.status import OWN_TEST, Ending, Status
 from ..parts.balancing import balance
+from ..parts.endings import in_chunks
 
 __all__ = ["FewShot", "transductive_few_shot"]
 
@@ -55,6 +64,7 @@ PROTOTYPES = ("means", "shifts", "modes")
 _SETTLED = 1e-7  # the relative change of the energy that ends the updates of s,
 _UPDATES = 300  # and the most of them
 _MOVED = 1e-5  # the step of a mean shift that ends it
+_CHUNK = 2**26  # points times classes times features, over the steps between two looks at the progress and at Ctrl-C
 
 
 class FewShot(Result, eqx.Module):
@@ -62,7 +72,8 @@ class FewShot(Result, eqx.Module):
 
     **Fields:** `labels`, the class of each point; `scores`, the soft assignments, of shape (n, classes), rows that sum
     to 1; `prototypes`, of shape (classes, d), as the features were compared: centered and scaled; `energy`, at the end;
-    `steps`, how often the prototypes were moved; `is_settled`, whether the energy had come to rest. `x` is the labels.
+    `steps`, how often the prototypes were moved; `is_settled`, whether the energy had come to rest; `interrupted`,
+    whether Ctrl-C ended the run. `x` is the labels.
 
     The scores can be confident where the features say nothing of the classes: `few_shot_accuracy` estimates the
     accuracy.
@@ -74,13 +85,15 @@ class FewShot(Result, eqx.Module):
     energy: Float[Array, ""]
     steps: Int[Array, ""]
     is_settled: Any = True
+    interrupted: bool = eqx.field(static=True, default=False, kw_only=True)
 
     x = property(lambda self: self.labels)
 
     @property
     def status(self) -> Status:
         """Converged if the energy has settled."""
-        code = jnp.where(self.is_settled, Ending.CONVERGED.value, Ending.STEP_LIMIT.value)
+        otherwise = Ending.INTERRUPTED if self.interrupted else Ending.STEP_LIMIT
+        code = jnp.where(self.is_settled, Ending.CONVERGED.value, otherwise.value)
         return Status(code, self.steps, OWN_TEST, solver="transductive_few_shot")
 
     @property
@@ -180,7 +193,26 @@ def transductive_few_shot(
         raise InputError("standardize", True, "None under jit and vmap: standardize X before")
     else:
         points = points - (jnp.mean(points, axis=0) if center is None else jnp.asarray(center))
-    return _solve(points, labels, smoothness, classes, prototypes, neighbors, directions, corrected, steps)
+    solve = functools.partial(_solve, points, labels, smoothness, classes, prototypes, neighbors, directions, corrected)
+    if is_transformed():
+        return solve(steps, None).found
+    so_far: Any = None
+
+    def advance(limit: int) -> tuple[bool, str]:
+        nonlocal so_far
+        so_far = solve(limit, so_far)
+        return bool(so_far.found.is_settled), f"energy {float(so_far.found.energy):.6g}"
+
+    size = max(_CHUNK // (n * classes * (d + _UPDATES // 10)), 1)
+    interrupted = in_chunks("transductive_few_shot", int(steps), size, advance)
+    return dataclasses.replace(so_far.found, interrupted=interrupted)
+
+
+class _SoFar(NamedTuple):
+    """The result after some steps, and each point's nearest others with their squared distances."""
+
+    found: FewShot
+    graph: tuple[Array, Array]
 
 
 class _Assigned(NamedTuple):
@@ -192,7 +224,7 @@ class _Assigned(NamedTuple):
     energy: Float[Array, ""]
 
 
-@functools.partial(jax.jit, static_argnames=("classes", "kind", "neighbors", "directions", "corrected", "steps"))
+@functools.partial(jax.jit, static_argnames=("classes", "kind", "neighbors", "directions", "corrected"))
 def _solve(
     x: Array,
     labels: Array,
@@ -202,15 +234,16 @@ def _solve(
     neighbors: int,
     directions: bool,
     corrected: bool,
-    steps: int,
-) -> FewShot:
+    steps: Any,
+    so_far: _SoFar | None,
+) -> _SoFar:
     known, tiny = labels >= 0, jnp.finfo(x.dtype).tiny
     x = x / jnp.maximum(jnp.max(jnp.abs(x)), tiny)  # so that no square overflows
     x = _unit(x) if directions else x / jnp.sqrt(jnp.maximum(jnp.mean(jnp.sum(x**2, axis=1)), tiny))
     if corrected:
         shift = jnp.mean(x, axis=0, where=known[:, None]) - jnp.mean(x, axis=0, where=~known[:, None])
         x = jnp.where(known[:, None] | ~jnp.any(known), x, x + shift)
-    nearest, lengths = _neighbors(x, neighbors)
+    nearest, lengths = graph = _neighbors(x, neighbors) if so_far is None else so_far.graph
     width = jnp.maximum(2 * jnp.mean(lengths), tiny)  # 2σ²; all points may have copies
     given = jax.nn.one_hot(labels, classes, dtype=x.dtype)
 
@@ -264,11 +297,14 @@ def _solve(
         s, value = assign(distances(m))
         return m, s, value, jnp.abs(value - before) > 1e-4 * jnp.abs(value), t + 1
 
-    sizes = jnp.sum(given, axis=0)[:, None]
-    m = jnp.where(sizes > 0, given.T @ x / jnp.maximum(sizes, 1), _apart(x, classes))
-    start = (m, *assign(distances(m)), jnp.bool_(True), jnp.int32(0))
+    if so_far is None:
+        sizes = jnp.sum(given, axis=0)[:, None]
+        m = jnp.where(sizes > 0, given.T @ x / jnp.maximum(sizes, 1), _apart(x, classes))
+        start = (m, *assign(distances(m)), jnp.bool_(True), jnp.int32(0))
+    else:
+        start = so_far.found.prototypes, so_far.found.scores, so_far.found.energy, jnp.bool_(True), so_far.found.steps
     m, s, value, goes_on, t = jax.lax.while_loop(lambda now: now[3] & (now[4] < steps), step, start)
-    return FewShot(jnp.argmax(s, axis=1), s, m, value, t, ~goes_on)
+    return _SoFar(FewShot(jnp.argmax(s, axis=1), s, m, value, t, ~goes_on), graph)
 
 
 def _unit(x: Float[Array, "n d"]) -> Float[Array, "n d"]:

@@ -24,8 +24,9 @@ from ..core import trees
 from ..core.errors import InputError, check_choice, check_flag, check_positive, guard
 from ..core.result import Quality, Result
 from ..core.status import Ending, Status
-from ..parts.endings import ended
-from ..parts.scaling import column_scales, warn_if_unscaled
+from ..parts.ellipsoids import nearest_in_ball
+from ..parts.endings import ended, watched
+from ..parts.scaling import column_scales, unscaled, warn_if_unscaled
 from .attention_inputs import read_samples
 
 __all__ = ["AttentionPath", "attention_loss", "attention_path"]
@@ -33,6 +34,7 @@ __all__ = ["AttentionPath", "attention_loss", "attention_path"]
 _CLOSE = 0.05  # the largest gap of a stationary point, as a share of what it has gained
 _STEPS = 1000  # for each radius
 _SHARES = 0.5 ** np.arange(24)  # of the way to the corner of the ball that are tried
+_LENGTHS = 2.0 ** np.arange(-12, 12)  # of a preconditioned step, in units of the scores
 
 
 def attention_loss(W: Any, tokens: Any, queries: Any, labels: Any, head: Any) -> Float[Array, ""]:
@@ -53,6 +55,7 @@ class AttentionPath(Result):
     """For each norm in `radii` the matrix in `weights` and its loss in `losses`; a `Result` whose `x` are the weights.
 
     `gaps`: by how much the linearized loss falls in each ball; `baseline`: the loss of W = 0; `steps`: of all radii.
+    `interrupted`: whether Ctrl-C has left out the larger radii.
     """
 
     radii: Float[np.ndarray, " r"]
@@ -62,6 +65,7 @@ class AttentionPath(Result):
     baseline: float = math.nan
     steps: int = 0
     warnings: tuple[str, ...] = ()
+    interrupted: bool = False
 
     @property
     def x(self) -> Float[np.ndarray, "r d e"]:
@@ -69,6 +73,8 @@ class AttentionPath(Result):
 
     @property
     def status(self) -> Status:
+        if self.interrupted:
+            return ended("attention_path", Ending.INTERRUPTED, self.steps)
         is_stationary = np.all(self.gaps <= _CLOSE * (self.baseline - self.losses) + 1e-12)
         return ended("attention_path", Ending.CONVERGED if is_stationary else Ending.STEP_LIMIT, self.steps)
 
@@ -100,11 +106,13 @@ def attention_path(
     """Minimize `attention_loss` over W of norm at most R, for growing R, each from the solution before.
 
     It takes steps toward the point of the ball that the gradient points to (Frank and Wolfe 1956), in float64. The
-    loss is not convex: what is found is a local minimum.
+    loss is not convex: what is found is a local minimum. Where the coordinates of the tokens differ far in scale,
+    the steps in the Frobenius norm are preconditioned. Ctrl-C ends the path after the current radius.
 
     **Arguments:**
     - `tokens`, `queries`, `labels`, `head`: as for `attention_loss`; labels may also be 1 and 0.
-    - `radii`: by default 1, 2, 4, … 64, where tokens and queries of norm 1 on average are the unit.
+    - `radii`: by default 1, 2, 4, … 64, where tokens and queries of norm 1 on average are the unit. With
+      preconditioned steps the seven radii reach from there to 64 for the coordinate that varies least.
     - `norm`: "frobenius" or "nuclear".
     - `standardize`: whether norms and default radii are those for standardized tokens. The weights are in the units
       of `tokens` either way. Without it there is a warning where those decide the answer.
@@ -131,9 +139,11 @@ def attention_path(
         rows, units = scales.standardize(rows), scales.scale[:, None]
     else:
         warnings = warn_if_unscaled("tokens", rows, origin_matters=radii is None)
+    spreads = _spreads(rows) if norm == "frobenius" and unscaled(rows) else None
     if radii is None:
-        sizes = np.mean(np.linalg.norm(rows, axis=1)) * np.mean(np.linalg.norm(z, axis=1))
-        radii = (2.0 ** np.arange(7) / sizes).tolist()
+        size = np.mean(np.linalg.norm(rows, axis=1))
+        ratio = 2.0 if spreads is None else (64 * size / spreads.min()) ** (1 / 6)
+        radii = (ratio ** np.arange(7) / (size * np.mean(np.linalg.norm(z, axis=1)))).tolist()
     sizes = [] if isinstance(radii, str) or not np.iterable(radii) else list(radii)
     if not sizes:
         raise InputError("radii", repr(radii), "a sequence of numbers above 0")
@@ -145,9 +155,22 @@ def attention_path(
         start = jnp.zeros((x.shape[2], z.shape[1]))
         guard("head", "a function", lambda: jax.eval_shape(lambda W: attention_loss(W, *data), start))
         ordered = np.sort(np.asarray(sizes, float))
-        *found, steps = map(np.asarray, _follow(data, start, units, jnp.asarray(ordered), norm == "nuclear"))
-        baseline = float(attention_loss(start, *data))
-        return AttentionPath(ordered, found[0] / units, found[1], found[2], baseline, int(steps.sum()), warnings)
+        baseline, path = float(attention_loss(start, *data)), []
+        with watched("attention_path", len(ordered)) as report:
+            for radius in ordered:
+                path.append(_minimize(data, start, units, spreads, np.asarray(radius), norm == "nuclear"))
+                start, value = path[-1][:2]
+                if len(path) < len(ordered) and report(len(path), f"loss {float(value):.6g}"):
+                    break
+    weights, losses, gaps, steps = map(np.array, zip(*path, strict=True))
+    figures = losses, gaps, baseline, int(steps.sum())
+    return AttentionPath(ordered[: len(path)], weights / units, *figures, warnings, len(path) < len(ordered))
+
+
+def _spreads(rows: Float[np.ndarray, "tokens d"]) -> Float[np.ndarray, "d 1"]:
+    """The standard deviation of each coordinate; the largest one for those that are constant."""
+    spreads = rows.std(axis=0)
+    return np.where(np.ptp(rows, axis=0) > 0, spreads, spreads.max())[:, None]
 
 
 def _vector(head: Any, d: int) -> Float[np.ndarray, " d"]:
@@ -161,34 +184,37 @@ def _vector(head: Any, d: int) -> Float[np.ndarray, " d"]:
 
 
 @eqx.filter_jit
-def _follow(data: Any, start: Array, units: Any, radii: Float[Array, " r"], nuclear: bool) -> tuple[Array, ...]:
+def _minimize(data: Any, start: Array, units: Any, spreads: Any, radius: Any, nuclear: bool) -> tuple[Array, ...]:
+    """The matrix for one radius, its loss, its gap, and the number of steps."""
+
     def loss(W: Array) -> Array:
         return attention_loss(W / units, *data)
 
-    def corner(gradient: Array, radius: Array) -> Array:
+    def corner(gradient: Array) -> Array:
         """The point of the ball with the least inner product with the gradient."""
         if nuclear:
             left, _, right = jnp.linalg.svd(gradient, full_matrices=False)
             return -radius * jnp.outer(left[:, 0], right[0])
         return -radius * gradient / jnp.maximum(jnp.linalg.norm(gradient), jnp.finfo(gradient.dtype).tiny)
 
-    def minimize(start: Array, radius: Array) -> tuple[Array, tuple[Array, ...]]:
-        def step(carry: tuple[Array, Array, Array, Array]) -> tuple[Array, Array, Array, Array]:
-            W, value, _, steps = carry
-            way = corner(jax.grad(loss)(W), radius) - W
-            values = jax.vmap(lambda share: loss(W + share * way))(jnp.asarray(_SHARES))
-            best = jnp.argmin(values)
-            better = values[best] < value
-            return (
-                jnp.where(better, W + jnp.asarray(_SHARES)[best] * way, W),
-                jnp.minimum(value, values[best]),
-                better,
-                steps + 1,
-            )
+    def trials(W: Array, gradient: Array) -> Array:
+        toward = W + _SHARES[:, None, None] * (corner(gradient) - W)
+        if spreads is None:
+            return toward
+        # Projected gradient steps in the metric in which all coordinates of the tokens vary alike.
+        size = jnp.linalg.norm(gradient / spreads) * jnp.mean(jnp.linalg.norm(data[1], axis=1))
+        moved = W - _LENGTHS[:, None, None] * gradient / spreads**2 / jnp.where(size > 0, size, 1)
+        return jnp.concatenate([toward, jax.vmap(lambda V: nearest_in_ball(V, spreads**2, radius))(moved)])
 
-        begun = (start, loss(start), jnp.bool_(True), jnp.int32(0))
-        found, value, _, steps = jax.lax.while_loop(lambda carry: carry[2] & (carry[3] < _STEPS), step, begun)
-        gradient = jax.grad(loss)(found)
-        return found, (found, value, jnp.vdot(gradient, found - corner(gradient, radius)), steps)
+    def step(carry: tuple[Array, Array, Array, Array]) -> tuple[Array, Array, Array, Array]:
+        W, value, _, steps = carry
+        tried = trials(W, jax.grad(loss)(W))
+        values = jax.vmap(loss)(tried)
+        best = jnp.argmin(values)
+        better = values[best] < value
+        return jnp.where(better, tried[best], W), jnp.minimum(value, values[best]), better, steps + 1
 
-    return jax.lax.scan(minimize, start, radii)[1]
+    begun = (start, loss(start), jnp.bool_(True), jnp.int32(0))
+    found, value, _, steps = jax.lax.while_loop(lambda carry: carry[2] & (carry[3] < _STEPS), step, begun)
+    gradient = jax.grad(loss)(found)
+    return found, value, jnp.vdot(gradient, found - corner(gradient)), steps

@@ -22,14 +22,17 @@ import numpy as np
 from jaxtyping import Array
 
 from ..core.compiling import QuickProgram
+from ..core.errors import is_transformed
+from ..parts.endings import in_chunks
 
-__all__ = ["Split", "admm", "compiled"]
+__all__ = ["Split", "admm", "compiled", "in_rounds"]
 
 _ROUND = 50  # steps with the same ρ
 _RELAXED = 1.6
 _SMALL = 1e-12  # residuals, relative to the sizes of what they compare, with which it ends
 _TINY = 1e-200
 _LITTLE = 1500  # numbers in the arguments, up to which compiling takes longer than running
+_CHUNK = 2**29  # multiplications between two looks at the progress and at Ctrl-C
 
 Solve = Callable[[tuple[Array, ...], Any], tuple[tuple[Array, ...], Any]]
 
@@ -51,8 +54,10 @@ def admm(
     start: Split,
     steps: Any,
     between: Callable[[Split], Split] = lambda split: split,
+    *,
+    resumed: Split | None = None,
 ) -> Split:
-    """Take at most so many steps.
+    """Go on until the step `steps` at most: from `start`, or from `resumed` if that has taken any.
 
     **Arguments:** `prepare(split)` — factorizes what depends on the weights, and returns the first line as a function
     `(z − λ, memory) -> (K u, memory)`; `prox(K u + λ, weights)` — the second line; `between` — is applied after each
@@ -87,8 +92,31 @@ def admm(
         _, count, left = carry
         return (count < steps) & (left > _SMALL)
 
-    end, count, _ = jax.lax.while_loop(goes_on, one_round, (start, jnp.int32(0), jnp.asarray(jnp.inf)))
+    if resumed is not None:
+        start = jax.tree.map(lambda old, new: jnp.where(resumed.taken > 0, old, new), resumed, start)
+    begun = start._replace(taken=0), jnp.asarray(start.taken, jnp.int32), jnp.asarray(jnp.inf)
+    end, count, _ = jax.lax.while_loop(goes_on, one_round, begun)
     return end._replace(taken=count)
+
+
+def in_rounds(label: str, fit: Callable[[Any, Split | None], Any], steps: int, work: int) -> tuple[Any, bool]:
+    """`fit(steps, None)` with progress, and whether Ctrl-C ended it. A step has about `work` multiplications.
+
+    `fit(limit, resumed)` runs `admm`, and returns something with the last `split`.
+    """
+    size = _ROUND * max(_CHUNK // (_ROUND * work), 1)
+    if steps <= size:
+        return fit(steps, None), False
+    # Zeros in the place of None, so that the first chunk shares its program with the others.
+    found = jax.tree.map(lambda a: np.zeros(a.shape, a.dtype), jax.eval_shape(lambda: fit(steps, None)))
+
+    def advance(limit: int) -> tuple[bool, str]:
+        nonlocal found
+        found = fit(limit, jax.tree.map(np.asarray, found.split))
+        return int(found.split.taken) < limit, ""
+
+    interrupted = in_chunks(label, steps, size, advance)
+    return found, interrupted
 
 
 def compiled(*static: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
@@ -99,7 +127,8 @@ def compiled(*static: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]
 
         @functools.wraps(fn)
         def call(*args: Any, **options: Any) -> Any:
-            return (quick if sum(map(np.size, jax.tree.leaves(args))) <= _LITTLE else thorough)(*args, **options)
+            is_little = sum(map(np.size, jax.tree.leaves(args))) <= _LITTLE and not is_transformed()
+            return (quick if is_little else thorough)(*args, **options)
 
         return call
 

@@ -103,9 +103,11 @@ def hat_network(
         values = guard("fn", name, lambda: _values(fn, grid))
     if values.shape != (len(points),) or not np.isfinite(values).all():
         raise InputError("fn", f"values of shape {values.shape[1:]}", "a function that returns one finite number")
-    hats = _hats(points, intervals, accuracy)
+    # The error of the products is in proportion to the values, so a level that dwarfs their variation is only added.
+    level = float(np.median(values)) * bool(np.abs(values).min() > np.ptp(values))
+    values, hats = values - level, _hats(points, intervals, accuracy)
     if not degree:
-        return after(affine_map(values[None]), hats)
+        return after(affine_map(values[None], level), hats)
     derivatives = guard("fn", f"{name}, which JAX has to differentiate", lambda: _derivatives(fn, grid, degree))
     if not all(np.isfinite(a).all() for a in derivatives):
         raise InputError("fn", name, f"a function with finite derivatives up to the order {degree} on the grid")
@@ -115,7 +117,7 @@ def hat_network(
     polynomials = after(affine_map(coefficients / (scale or 1), 0.5), _monomials(terms, dimension, accuracy))
     product, both = _product(accuracy), np.eye(2 * count)
     weighted = beside([after(product, affine_map(both[[i, count + i]])) for i in range(count)])
-    return composed([beside([polynomials, hats]), weighted, affine_map(np.full(count, scale), -scale / 2)])
+    return composed([beside([polynomials, hats]), weighted, affine_map(np.full(count, scale), level - scale / 2)])
 
 
 def _hats(points: np.ndarray, intervals: int, accuracy: int) -> DenseNetwork:

@@ -34,6 +34,7 @@ with the square of the number of examples.
 from __future__ import annotations
 
 import dataclasses
+import functools
 from typing import Any
 
 import jax
@@ -49,6 +50,7 @@ from ..parts.dense import model_named
 from ..parts.endings import ended
 from ..parts.scaling import column_scales, warn_if_unscaled
 from .activation_patterns import count_patterns, list_patterns, sample_patterns
+from .admm import in_rounds
 from .convex_losses import slopes
 from .global_gap import find_gap
 from .pattern_program import Program, Units, fit_outputs, fit_patterns
@@ -73,7 +75,8 @@ class ConvexNetwork(Result):
     or of the examples that are classified correctly; `units`: how many are not zero. With a radius, value and fraction
     hold for the worst inputs. `baseline`: the fraction that a constant explains; `steps`: of ADMM. With a bound it has
     converged if the value is within 5% of it; it is also a success if the gap is a thousandth of `constant_loss`, about
-    that of a constant. Without a bound it is a success if it explains more than a constant.
+    that of a constant. Without a bound it is a success if it explains more than a constant, unless it was
+    `interrupted` by Ctrl-C.
     """
 
     model: Any
@@ -86,6 +89,7 @@ class ConvexNetwork(Result):
     steps: int = 0
     warnings: tuple[str, ...] = ()
     constant_loss: float = 0.0
+    interrupted: bool = False
 
     @property
     def x(self) -> Any:
@@ -93,6 +97,8 @@ class ConvexNetwork(Result):
 
     @property
     def status(self) -> Status:
+        if self.interrupted:
+            return ended("convex_relu", Ending.INTERRUPTED, self.steps)
         if self.bound is None:
             return ended("convex_relu", Ending.UNCERTIFIED if self.success else Ending.POOR_FIT, self.steps)
         if self.value - self.bound <= _CLOSE * self.value:
@@ -102,7 +108,7 @@ class ConvexNetwork(Result):
     @property
     def success(self) -> bool:
         if self.bound is None:
-            return self.explained > self.baseline or self.explained > 1 - _CLOSE
+            return not self.interrupted and (self.explained > self.baseline or self.explained > 1 - _CLOSE)
         return self.value - self.bound <= max(_CLOSE * self.value, _NEGLIGIBLE * self.constant_loss)
 
     @property
@@ -145,7 +151,7 @@ def convex_relu(
     - `radius`: train for the worst inputs whose entries change by at most so much.
     - `patterns`: how many activation patterns are drawn, or "all"; by default all if there are at most 500, else 50.
     - `units`: draw so many hidden units, and only find the weights behind them.
-    - `steps`: of ADMM, at most.
+    - `steps`: of ADMM, at most. Ctrl-C ends them early.
     - `key`: a key of `jax.random`, or a seed.
     - `standardize`: whether penalty, radius, value and bound are those of standardized columns of `x`. The model takes
       the columns as they were given. Without it there is a warning where their units decide the answer.
@@ -201,16 +207,20 @@ def convex_relu(
         program = Program(jnp.asarray(columns), jnp.asarray(targets), penalty, freedom)
         theta = slopes(loss, first(columns), targets)
         if units:
-            found = _fit_outputs(program, first, rng.standard_normal((units, columns.shape[1])), theta, steps, loss)
+            fit = _fit_outputs(program, first, rng.standard_normal((units, columns.shape[1])), theta, loss)
+            width = units + len(first.units)
         else:
             used = sample_patterns(columns, count, rng) if every is None else every
             ons = np.concatenate([columns @ first.units.T >= 0, used.T, used.T], axis=1).T
-            begin = _with_patterns(first, len(used))
+            begin, width = _with_patterns(first, len(used)), len(ons) * (columns.shape[1] + 4)
             if radius:
                 reach = np.where(np.arange(columns.shape[1]) < rows.shape[1], radius, 0.0)  # a bias does not change
-                found = fit_robust(program, reach, ons, begin, theta, steps, loss=loss)
+                fit = functools.partial(fit_robust, program, reach, ons, begin, theta, loss=loss)
             else:
-                found = fit_patterns(program, ons, begin, theta, steps, loss=loss, moving=every is None)
+                # Whitening speeds up the last digits, which a bound needs. With moving patterns it ends higher.
+                kind = {"loss": loss, "moving": every is None, "whitened": bool(warnings) and every is not None}
+                fit = functools.partial(fit_patterns, program, ons, begin, theta, **kind)
+        found, interrupted = in_rounds("convex_relu", fit, int(steps), len(rows) * (width + len(rows)))
         new = _balanced(found, first)
     model = write_model(x0, examples[0], new.of_rows(center, scale))
     new = read_model(model, examples[0], first.biased)[1].of_rows(-center / scale, 1 / scale)  # with rounded weights
@@ -228,7 +238,8 @@ def convex_relu(
     if not (standardize or warnings) and explained < baseline + _CLOSE:
         warnings = ("x: in these units the penalty leaves little but a constant; lower it, or pass standardize=True",)
     constant = len(targets) * (float(np.var(targets)) / 2 if loss == "squares" else 1 - baseline)
-    return ConvexNetwork(model, value, before, bound, explained, alive, baseline, int(found.steps), warnings, constant)
+    figures = value, before, bound, explained, alive, baseline, int(found.steps)
+    return ConvexNetwork(model, *figures, warnings, constant, interrupted)
 
 
 def _with_patterns(first: TwoLayers, count: int) -> Units:
@@ -238,17 +249,18 @@ def _with_patterns(first: TwoLayers, count: int) -> Units:
     return Units(jnp.pad(vectors, ((0, 2 * count), (0, 0))), jnp.asarray(signs), first.offset)
 
 
-def _fit_outputs(program: Program, first: TwoLayers, drawn: np.ndarray, theta: Any, steps: int, loss: str) -> Units:
-    """Find the weights behind the units of a network and further ones."""
+def _fit_outputs(program: Program, first: TwoLayers, drawn: np.ndarray, theta: Any, loss: str) -> Any:
+    """The function of `in_rounds` that finds the weights behind the units of a network and further ones."""
     both = np.concatenate([first.units, drawn])
     sizes = np.linalg.norm(both, axis=1)
     outputs = np.pad(first.outputs, (0, len(drawn))) * sizes
-    return fit_outputs(program, both / np.where(sizes > 0, sizes, 1)[:, None], outputs, theta, steps, loss=loss)
+    units = both / np.where(sizes > 0, sizes, 1)[:, None]
+    return functools.partial(fit_outputs, program, units, outputs, theta, loss=loss)
 
 
 def _balanced(found: Units, like: TwoLayers) -> TwoLayers:
     """The network with ‖u_j‖ = |a_j|, without units that are 0, unless that makes it narrower than it was."""
-    vectors, signs, offset, _ = (np.asarray(a) for a in found)
+    vectors, signs, offset = (np.asarray(a) for a in found[:3])
     sizes = np.linalg.norm(vectors, axis=1)
     kept = np.argsort(-sizes, kind="stable")[: max(np.count_nonzero(sizes), len(like.units), 1)]
     roots = np.sqrt(sizes[kept])

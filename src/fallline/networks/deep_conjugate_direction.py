@@ -287,8 +287,8 @@ def learn_directions(
     }.items():
         check_count(name, count, 1)
     grid = jnp.zeros(tuple(map(int, shape)))
-    product = _as_product(product, grid)
     data_key, network_key, run_key = jax.random.split(check_key(key, "the training"), 3)
+    product = _of_unit_size(_as_product(product, grid), jax.random.normal(data_key, grid.shape))
     vectors = _right_sides(product, grid, min(ritz, grid.size), examples, data_key)
     problem = DirectionLoss(product, vectors, min(16, examples))
     network = UNet(network_key, grid.ndim, channels, levels)
@@ -318,6 +318,15 @@ class DirectionLoss(EmpiricalRisk):
             return jnp.sum((r - jnp.vdot(r, d) / (jnp.vdot(d, image) + 1e-12) * image) ** 2)
 
         return jax.vmap(one)(batch)
+
+
+def _of_unit_size(product: Callable[[Grid], Grid], probe: Grid) -> Callable[[Grid], Grid]:
+    """The operator, divided by a power of 2 if its size is far from 1. It has the same best directions."""
+    size = float(np.linalg.norm(np.asarray(product(probe), np.float64)) / np.linalg.norm(probe))
+    if not 0 < size < np.inf or 1e-2 < size < 1e2:
+        return product
+    factor = 2.0 ** -round(np.log2(size))
+    return lambda grid: factor * product(grid)
 
 
 def _right_sides(product: Callable[[Grid], Grid], like: Grid, m: int, examples: int, key: Array) -> Grid:

@@ -26,7 +26,9 @@ from ..parts.endings import ended
 
 __all__ = ["ParticlePath", "mean_field_flow", "radial_risk"]
 
-_ACCURACY = 1e-6  # of each step, relative to the size of the particles
+_ACCURACY = (
+    1e-6  # of each step, relative to the spread of the particles in each coordinate and to how far they have moved
+)
 _RAMP = (-2.5, 7.5, 0.5, 1.5)
 
 
@@ -86,15 +88,18 @@ def mean_field_flow(risk: Callable[[Any], Any], particles: Any, times: Any) -> P
 
     start = np.asarray(particles, np.float64)
 
-    def velocity(_: float, x: Float[np.ndarray, " size"]) -> Float[np.ndarray, " size"]:
-        return np.asarray(_velocity(risk, x.reshape(start.shape).astype(particles.dtype)), np.float64).ravel()
+    def velocity(_: float, moved: Float[np.ndarray, " size"]) -> Float[np.ndarray, " size"]:
+        x = (start + moved.reshape(start.shape)).astype(particles.dtype)
+        return np.asarray(_velocity(risk, x), np.float64).ravel()
 
-    accuracy = _ACCURACY * max(float(np.sqrt(np.mean(start**2))), np.finfo(np.float32).tiny)
+    size = max(float(np.sqrt(np.mean(start**2))), np.finfo(np.float32).tiny)
+    spreads = np.where(np.ptp(start, axis=0) > 0, start.std(axis=0), size)
+    accuracy = (_ACCURACY * spreads + float(jnp.finfo(particles.dtype).eps) * np.abs(start)).ravel()
     with np.errstate(all="ignore"):
-        found = solve_ivp(velocity, (0, times[-1]), start.ravel(), t_eval=times, rtol=_ACCURACY, atol=accuracy)
+        found = solve_ivp(velocity, (0, times[-1]), np.zeros(start.size), t_eval=times, rtol=_ACCURACY, atol=accuracy)
     if not found.success or not np.isfinite(found.y).all():
         raise RunError(f"the flow could not be followed to the time {times[-1]:g}: {found.message}")
-    path = found.y.T.reshape(-1, *start.shape).astype(particles.dtype)
+    path = (start + found.y.T.reshape(-1, *start.shape)).astype(particles.dtype)
     risks = np.asarray([_value(risk, at) for at in path])
     return ParticlePath(times, path, risks, float(_value(risk, particles)), found.nfev)
 

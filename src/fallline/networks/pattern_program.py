@@ -15,6 +15,7 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Bool, Float
 
+from ..parts.ellipsoids import shrink_weighted
 from ..parts.prox import L1, GroupL2
 from .admm import Solve, Split, admm, compiled
 from .convex_losses import losses, responder
@@ -36,12 +37,14 @@ class Program(NamedTuple):
 
 
 class Units(NamedTuple):
-    """`vectors`: the v_j; `signs`: the h_j; `offset`: c; `steps`: of ADMM, that found them."""
+    """`vectors`: the v_j; `signs`: the h_j; `offset`: c; `steps`: of ADMM, that found them; `split`: its last
+    state, which the functions here take as `resumed`."""
 
     vectors: Float[Array, "m d"]
     signs: Float[Array, " m"]
     offset: Any
     steps: Any = 0
+    split: Any = None
 
 
 def stationary_dual(slope: Array, penalty: Any) -> Array:
@@ -59,19 +62,31 @@ class _Memory(NamedTuple):
     value: Array
 
 
-@compiled("loss", "moving")
+@compiled("loss", "moving", "whitened")
 def fit_patterns(
-    program: Program, patterns: Bool[Array, "m n"], start: Units, theta: Array, steps: Any, *, loss: str, moving: bool
+    program: Program,
+    patterns: Bool[Array, "m n"],
+    start: Units,
+    theta: Array,
+    steps: Any,
+    resumed: Split | None = None,
+    *,
+    loss: str,
+    moving: bool,
+    whitened: bool = False,
 ) -> Units:
     """Solve the first program.
 
     **Arguments:** `start` — units to begin at, and the signs; `theta` — the derivatives of ℓ there; `moving` — whether
-    units get the pattern that they have after every round: this leaves the program for a better one.
+    units get the pattern that they have after every round: this leaves the program for a better one; `whitened` —
+    whether the steps are those for whitened inputs, with a norm in the penalty that keeps the program the same.
     """
     x, y, penalty, freedom = program
     # In the principal axes of the inputs XᵀX is diagonal, and the norms are the same.
     curvatures, axes = jnp.linalg.eigh(x.T @ x)
-    x, start = x @ axes, start._replace(vectors=start.vectors @ axes)
+    units = jax.lax.rsqrt(jnp.maximum(curvatures, _SAME * curvatures[-1]) / len(x)) if whitened else jnp.ones(len(axes))
+    x, curvatures = x @ axes * units, curvatures * units**2
+    start = start._replace(vectors=start.vectors @ axes / units)
     signs, scale = start.signs[:, None], jnp.sum(curvatures) / len(axes)
 
     def prepare(split: Split) -> Solve:
@@ -92,14 +107,18 @@ def fit_patterns(
         return solve
 
     def prox(points: tuple[Array, ...], weights: tuple[Any, ...]) -> tuple[Array, ...]:
-        return GroupL2(penalty)(points[0], 1 / weights[0]), jnp.maximum(points[1], 0)
+        if whitened:
+            vectors = jax.vmap(shrink_weighted, (0, None, None))(points[0], units, penalty / weights[0])
+        else:
+            vectors = GroupL2(penalty)(points[0], 1 / weights[0])
+        return vectors, jnp.maximum(points[1], 0)
 
     def between(split: Split) -> Split:
         (vectors, slack), (dual, push), _, memory, _ = split
         image = vectors @ x.T
         offset = -freedom * jnp.sum(memory.theta)
         predicted = start.signs @ jax.nn.relu(image) + offset
-        value = jnp.sum(losses(loss, predicted, y)) + GroupL2(penalty).value(vectors) + penalty / 2 * offset**2
+        value = jnp.sum(losses(loss, predicted, y)) + GroupL2(penalty).value(units * vectors) + penalty / 2 * offset**2
         better = value <= (1 + _SAME) * memory.value  # of equal ones the last, which is nearer to being stationary
         here = Units(vectors, start.signs, offset)
         best = jax.tree.map(lambda a, b: jnp.where(better, a, b), here, memory.best)
@@ -112,18 +131,25 @@ def fit_patterns(
         return Split((vectors, slack), (dual, push), split.weights, memory)
 
     image = jnp.where(patterns, 1, -1) * (start.vectors @ x.T)
-    dual = stationary_dual((signs * patterns * theta) @ x, penalty) / (_CONSENSUS * scale)
+    dual = units * stationary_dual((signs * patterns * theta) @ x / units, penalty) / (_CONSENSUS * scale)
     memory = _Memory(theta, patterns, start, jnp.asarray(jnp.inf))
     begin = Split(
         (start.vectors, jnp.maximum(image, 0)), (dual, jnp.zeros_like(image)), (_CONSENSUS * scale, _CONE), memory
     )
-    end = admm(prepare, prox, begin, steps, between)
-    return end.memory.best._replace(vectors=end.memory.best.vectors @ axes.T, steps=end.taken)
+    end = admm(prepare, prox, begin, steps, between, resumed=resumed)
+    return end.memory.best._replace(vectors=end.memory.best.vectors * units @ axes.T, steps=end.taken, split=end)
 
 
 @compiled("loss")
 def fit_outputs(
-    program: Program, units: Float[Array, "m d"], outputs: Float[Array, " m"], theta: Array, steps: Any, *, loss: str
+    program: Program,
+    units: Float[Array, "m d"],
+    outputs: Float[Array, " m"],
+    theta: Array,
+    steps: Any,
+    resumed: Split | None = None,
+    *,
+    loss: str,
 ) -> Units:
     """Solve the second program, the LASSO, for units of norm 1, beginning at the weights `outputs` behind them."""
     x, y, penalty, freedom = program
@@ -144,6 +170,7 @@ def fit_outputs(
         return (L1(penalty)(points[0], 1 / weights[0]),)
 
     dual = stationary_dual((theta @ features)[:, None], penalty)[:, 0] / weight
-    (outputs,), _, _, theta, taken = admm(prepare, prox, Split((outputs,), (dual,), (weight,), theta), steps)
+    end = admm(prepare, prox, Split((outputs,), (dual,), (weight,), theta), steps, resumed=resumed)
+    (outputs,), _, _, theta, taken = end
     signs = jnp.where(outputs < 0, -1.0, 1.0)
-    return Units(jnp.abs(outputs)[:, None] * units, signs, -freedom * jnp.sum(theta), taken)
+    return Units(jnp.abs(outputs)[:, None] * units, signs, -freedom * jnp.sum(theta), taken, end)

@@ -33,6 +33,7 @@ def fit_robust(
     start: Units,
     theta: Array,
     steps: Any,
+    resumed: Split | None = None,
     *,
     loss: str,
 ) -> Units:
@@ -81,8 +82,9 @@ def fit_robust(
     weights = _CONSENSUS * scale, _PREDICTIONS, 1.0, _PREDICTIONS * scale / len(y)
     dual = stationary_dual((active * theta) @ x, penalty) / weights[0]
     duals = dual, *(jnp.zeros_like(a) for a in copies[1:])
-    (vectors, *_), _, _, theta, taken = admm(prepare, prox, Split(copies, duals, weights, theta), steps)
-    return Units(vectors, start.signs, -freedom * jnp.sum(theta), taken)
+    end = admm(prepare, prox, Split(copies, duals, weights, theta), steps, resumed=resumed)
+    (vectors, *_), _, _, theta, taken = end
+    return Units(vectors, start.signs, -freedom * jnp.sum(theta), taken, end)
 
 
 def _shrink(a: Array, threshold: Array) -> Array:

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -28,11 +28,11 @@ from .cost import Cost
 from .newton import Iterate, climb, factored
 from .quasi_newton import Memory
 
-__all__ = ["alike", "continued", "few", "refined"]
+__all__ = ["SAME", "Refining", "alike", "continued", "few", "refined"]
 
 _GROUPS = 1024  # of rows and of columns, at most
 _VIEWS = 8  # rows by which columns are compared
-_SAME = 8  # steps with the same matrix
+SAME = 8  # steps with the same matrix
 _DAMPING = 0.3  # the share of the error of each column that is added to the diagonal
 
 
@@ -85,29 +85,36 @@ def continued(kernel: Cost, a: Array, v: Float[Array, " groups"]) -> Float[Array
     return jnp.log(a) - kernel.T.at(_middle(kernel.shape[1])).T.log_sums(v)
 
 
-def refined(
-    kernel: Cost, a: Array, b: Array, here: Iterate, tolerance: Any, steps: Any, trace: Float[Array, "2 t"]
-) -> tuple[Iterate, Int[Array, ""], Float[Array, "2 t"]]:
-    """Go on to the solution, and note the measures after each step."""
+class Refining(NamedTuple):
+    """The iterate, what L-BFGS has learned, its number of steps, and the measures before them and after each."""
+
+    here: Iterate
+    memory: Memory
+    steps: Int[Array, ""]
+    trace: Float[Array, "2 t"]
+
+
+@jax.jit
+def refined(cost: Cost, a: Array, b: Array, eta: Array, start: Refining, tolerance: Any, steps: Any) -> Refining:
+    """Go on to the solution, or to the step `steps`."""
+    kernel = cost.times(eta)
 
     def goes_on(now: Any) -> Array:
         here, _, t, _ = now
         return (here.error(b) > tolerance) & (t < steps)
 
     def some_steps(now: Any) -> Any:
-        inverse, last = _inverse(kernel, a, b, now[0]), now[2] + _SAME
+        inverse, last = _inverse(kernel, a, b, now[0]), now[2] + SAME
 
         def step(now: Any) -> Any:
             here, memory, t, trace = now
             there = climb(kernel, a, b, here, memory.times(b - here.columns, inverse))
             memory = memory.add(there.v - here.v, there.columns - here.columns)
-            return there, memory, t + 1, trace.at[:, t + 1].set(there.measures(a, b))
+            return Refining(there, memory, t + 1, trace.at[:, t + 1].set(there.measures(a, b)))
 
         return jax.lax.while_loop(lambda now: goes_on(now) & (now[2] < last), step, now)
 
-    start = here, Memory.empty(b), jnp.int32(0), trace.at[:, 0].set(here.measures(a, b))
-    here, _, taken, trace = jax.lax.while_loop(goes_on, some_steps, start)
-    return here, taken, trace
+    return jax.lax.while_loop(goes_on, some_steps, start)
 
 
 def _single(tree: Any) -> Any:

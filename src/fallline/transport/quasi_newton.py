@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Bool, Float, Int
 
-__all__ = ["Memory", "lowest"]
+__all__ = ["Memory", "Run", "begun", "descended", "lowest"]
 
 _MEMORY = 20  # steps that the curvature is estimated from
 _TRIALS = 30  # of a length, after which the run ends
@@ -61,7 +61,7 @@ class Memory(NamedTuple):
         return jax.lax.scan(forth, unit * rest, (self, parts))[0]
 
 
-class _Run(NamedTuple):
+class Run(NamedTuple):
     """The last point, the direction from there, the length to try next and its bounds.
 
     `mark` is a value some steps ago, and `is_stuck` says that it has hardly fallen since.
@@ -89,9 +89,24 @@ def lowest(
     It ends when the magnitudes of the gradient's entries add up to at most `tolerance`, or where the value hardly falls
     because of a kink. Values are taken to be of the order of 1: a rise by a few units of rounding does not count.
     """
-    rounding = 4 * jnp.finfo(x.dtype).eps
+    found = descended(fn, begun(x), tolerance, steps)
+    return found.x, found.value, found.steps - 1
 
-    def attempt(now: _Run) -> _Run:
+
+def begun(x: Float[Array, " n"]) -> Run:
+    """The run before its first attempt, which goes nowhere, gives value and gradient at x, and counts as a step."""
+    zero = jnp.zeros((), x.dtype)
+    return Run(
+        x, zero + jnp.inf, jnp.zeros_like(x), Memory.empty(x), jnp.zeros_like(x),
+        zero, zero, zero + jnp.inf, jnp.int32(0), jnp.int32(0), zero + jnp.inf, jnp.bool_(False),
+    )  # fmt: skip
+
+
+def descended(fn: Callable[[Array], tuple[Array, Array]], start: Run, tolerance: Any, steps: Any) -> Run:
+    """The run of `lowest`, continued until it ends or has taken `steps` in all."""
+    rounding = 4 * jnp.finfo(start.x.dtype).eps
+
+    def attempt(now: Run) -> Run:
         there = now.x + now.length * now.direction
         value, gradient = fn(there)
         slope = jnp.vdot(now.gradient, now.direction)
@@ -105,18 +120,11 @@ def lowest(
         is_time = now.steps % _OFTEN == 0
         is_stuck = is_time & (now.mark - value < _LEAST) & (jnp.sum(jnp.abs(gradient)) > _STEEP)
         mark = jnp.where(is_time, value, now.mark)
-        moved = _Run(there, value, gradient, memory, -memory.times(gradient), *fresh, mark, is_stuck)
+        moved = Run(there, value, gradient, memory, -memory.times(gradient), *fresh, mark, is_stuck)
         return jax.tree.map(lambda a, b: jnp.where(is_long | is_short, a, b), again, moved)
 
-    def goes_on(now: _Run) -> Array:
+    def goes_on(now: Run) -> Array:
         is_done = (now.steps > 0) & (jnp.sum(jnp.abs(now.gradient)) <= tolerance)
         return ~is_done & (now.steps <= steps) & (now.trials < _TRIALS) & ~now.is_stuck
 
-    # The first attempt goes nowhere, and gives value and gradient at x.
-    zero = jnp.zeros((), x.dtype)
-    start = _Run(
-        x, zero + jnp.inf, jnp.zeros_like(x), Memory.empty(x), jnp.zeros_like(x),
-        zero, zero, zero + jnp.inf, jnp.int32(0), jnp.int32(0), zero + jnp.inf, jnp.bool_(False),
-    )  # fmt: skip
-    found = jax.lax.while_loop(goes_on, attempt, start)
-    return found.x, found.value, found.steps - 1
+    return jax.lax.while_loop(goes_on, attempt, start)

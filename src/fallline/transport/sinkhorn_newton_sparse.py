@@ -35,6 +35,7 @@ solver (`ot.emd2` of POT) is faster.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -43,13 +44,15 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, Int
 
-from ..core.errors import InputError, check_count, check_flag, check_positive, is_traced, warn
+from ..core.errors import InputError, check_count, check_flag, check_positive, is_traced, is_transformed, warn
+from ..parts.endings import in_chunks, watched
 from .cost import Cost
 from .cost_range import BLURRED, EXTREME, is_concrete, needed_cost, usual_range, without_offset
-from .groups import alike, continued, few, refined
+from .groups import SAME, Refining, alike, continued, few, refined
 from .inputs import costs_of, count, in_units, real, weights
 from .newton import Iterate, Kept, newton_step
 from .plan import Plan, follow
+from .quasi_newton import Memory
 
 __all__ = ["NewtonPlan", "sinkhorn_newton_sparse"]
 
@@ -59,7 +62,9 @@ _FIRST, _FACTOR = 10.0, 4.0  # η at the start, and from one value to the next,
 _CLOSE, _MOST = 0.01, 20  # which comes at this marginal error, or after so many steps
 _UPDATES = 2  # of Sinkhorn's, at each value
 _BLURRED = 0.01  # the largest relative error of the plan's entries by rounding
+_ENDLESS = 2**31 - 1  # steps
 _TRACED = 1000  # steps of which the errors are kept
+_CHUNK = 2**23  # entries times steps between two looks at the progress and at Ctrl-C
 
 
 class NewtonPlan(Plan):
@@ -127,7 +132,7 @@ def sinkhorn_newton_sparse(
       their units. Without it there is a warning where one coordinate hides another.
 
     **Returns:** the plan, see `Plan`. Check its `success`; `marginal_error` is the fraction of the mass that is not
-    where it should be.
+    where it should be. Ctrl-C ends the run with the plan so far.
 
     It can be used inside `jit`, `vmap` and derivatives, which hold η in units of the costs fixed.
 
@@ -178,14 +183,14 @@ def sinkhorn_newton_sparse(
         eta = real(eta, p)
         goal = _reachable(jnp.maximum(real(tolerance, p), least), eta)
         problem = still.times(real(1 / span, p)), p, q, eta, goal, kept, count(steps)
-        u, v, *found = _solve_by_groups(*problem) if by_groups else _solve(*problem, updates)
+        interrupted, u, v, *found = _solve_by_groups(*problem) if by_groups else _solve(*problem, updates)
         u, v = (v, u) if turned else (u, v)
         if not is_traced(found):
             found = [*found[:2], *(trace[: int(found[0]) + 1] for trace in found[2:])]
         scaled = eta * real(1 / span, p)
         kernel, notes = (
             given.times(scaled),
-            {"has_default_eta": has_default_eta, "unscaled": unscaled, "offset": offset},
+            {"has_default_eta": has_default_eta, "unscaled": unscaled, "offset": offset, "interrupted": interrupted},
         )
         return NewtonPlan(
             kernel, *follow(kernel, a, b, u, v), a, b, scaled, *found, tolerance=goal, steps=found[0], **notes
@@ -215,7 +220,7 @@ def _despite_extremes(
     sharpest = min(_ROUNDED / eps, _LARGEST)
     eta = min(_ETA, sharpest * usual / needed) if needed else _ETA
     for attempt in ((usual, eta, eta * needed / usual * eps), (spread, min(_ETA * spread / usual, sharpest))):
-        if attempt[1] / attempt[0] > _ETA / spread and (plan := solved(*attempt)).has_its_sums:
+        if attempt[1] / attempt[0] > _ETA / spread and ((plan := solved(*attempt)).has_its_sums or plan.interrupted):
             return plan
     return solved(spread, _ETA)
 
@@ -229,22 +234,55 @@ class Run(NamedTuple):
     trace: Float[Array, "2 steps"]
 
 
-@jax.jit
 def _solve(
     cost: Cost, a: Array, b: Array, eta: Array, tolerance: Array, kept: Kept, steps: Array, warm_up: Any
-) -> tuple[Array, ...]:
-    """u, v, and the further fields of the plan."""
-    run = _rising(cost.stored(), a, b, eta, tolerance, warm_up, kept, steps)
-    return run.here.u, run.here.v, run.steps, run.here.products, *run.trace
+) -> tuple[Any, ...]:
+    """Whether Ctrl-C ended the run; u, v, and the further fields of the plan."""
+    problem, run = (cost, a, b, eta, tolerance, warm_up, kept), _first_run(a, b, eta, warm_up)
+    if is_transformed():
+        return False, *_fields(_rising(*problem, steps, run, count(_ENDLESS))[0])
+    size, levels = count(max(_CHUNK // math.prod(cost.shape), 1)), math.log(max(float(eta) / _FIRST, 1), _FACTOR)
+    with watched("sinkhorn_newton_sparse", math.ceil(levels) + 1) as report:
+        while True:
+            run, goes_on = _rising(*problem, steps, run, size)
+            if not goes_on:
+                return False, *_fields(run)
+            level = float(run.level)
+            if report(round(math.log(max(level / _FIRST, 1), _FACTOR)), f"η {level:.3g}, Newton step {int(run.steps)}"):
+                break
+    if run.level < eta:  # the plan must be one at the last η, so that its marginal error says how good it is
+        here = run.here._replace(u=run.here.u * (eta / 2 / run.level))
+        run = _rising(*problem, count(0), run._replace(level=eta / 2, here=here, steps=count(_MOST)), size)[0]
+    return True, *_fields(run)
+
+
+@jax.jit
+def _fields(run: Run | Refining, orders: tuple[Array, Array] | None = None) -> tuple[Array, ...]:
+    """u and v, in the order that was given if they have other `orders`, and the further fields of the plan."""
+    u, v = run.here.u, run.here.v
+    if orders is not None:
+        u, v = jnp.zeros_like(u).at[orders[0]].set(u), jnp.zeros_like(v).at[orders[1]].set(v)
+    return u, v, run.steps, run.here.products, *run.trace
 
 
 def _solve_by_groups(
     cost: Cost, a: Array, b: Array, eta: Array, tolerance: Array, kept: Kept, steps: Array
-) -> tuple[Array, ...]:
-    """The same from the plan between groups, in three programs: compiling them as one takes 160 MB more."""
+) -> tuple[Any, ...]:
+    """The same from the plan between groups, in several programs: compiling them as one takes 160 MB more."""
     orders, ordered, groups = _grouped(cost, a, b)
-    run = _rising(*groups, eta, real(_CLOSE, a), None, kept, count(_MOST))
-    return _from_groups(*ordered, orders, run, eta, tolerance, steps)
+    first = _first_run(*groups[1:], eta, None)
+    run = _rising(*groups, eta, real(_CLOSE, a), None, kept, count(_MOST), first, count(_ENDLESS))[0]
+    state = _from_groups(*ordered, run, eta)
+    if is_transformed():
+        return False, *_fields(refined(*ordered, eta, state, tolerance, steps), orders)
+
+    def advance(limit: int) -> tuple[bool, str]:
+        nonlocal state
+        state = refined(*ordered, eta, state, tolerance, count(limit))
+        return int(state.steps) < limit, f"marginal error {float(state.here.error(ordered[2])):.2g}"
+
+    interrupted = in_chunks("sinkhorn_newton_sparse", int(steps), SAME, advance)
+    return interrupted, *_fields(state, orders)
 
 
 def _reachable(tolerance: Array, eta: Array) -> Float[Array, ""]:
@@ -261,16 +299,12 @@ def _grouped(cost: Cost, a: Array, b: Array) -> tuple[Any, ...]:
 
 
 @jax.jit
-def _from_groups(
-    cost: Cost, a: Array, b: Array, orders: tuple[Array, Array], run: Run, eta: Array, tolerance: Array, steps: Array
-) -> tuple[Array, ...]:
-    """u and v in the order that was given, and the further fields of the plan, from the `run` between groups."""
-    kernel, (rows, columns) = cost.times(eta), orders
+def _from_groups(cost: Cost, a: Array, b: Array, run: Run, eta: Array) -> Refining:
+    """The start for the whole problem, from the `run` between groups."""
+    kernel = cost.times(eta)
     u, v, sums = _updated(kernel, a, b, continued(kernel, a, run.here.v), _UPDATES)
     here, trace = run.here._replace(u=u, v=v, columns=sums), jnp.full_like(run.trace, jnp.nan)
-    here, taken, trace = refined(kernel, a, b, here, tolerance, steps, trace)
-    u, v = jnp.zeros_like(a).at[rows].set(here.u), jnp.zeros_like(b).at[columns].set(here.v)
-    return u, v, taken, here.products, *trace
+    return Refining(here, Memory.empty(b), jnp.int32(0), trace.at[:, 0].set(here.measures(a, b)))
 
 
 def _updated(kernel: Cost, a: Array, b: Array, u: Array, times: Any) -> tuple[Array, Array, Array]:
@@ -285,10 +319,23 @@ def _updated(kernel: Cost, a: Array, b: Array, u: Array, times: Any) -> tuple[Ar
 
 
 @jax.jit
+def _first_run(a: Array, b: Array, eta: Array, warm_up: Any) -> Run:
+    """A run that is done with the value of η before the first one."""
+    first = eta if warm_up is not None else jnp.minimum(_FIRST, eta)
+    here = Iterate(jnp.zeros_like(a), jnp.zeros_like(b), b, jnp.ones_like(eta), jnp.int32(0))
+    return Run(first / _FACTOR, here, jnp.int32(0), jnp.full((2, _TRACED + 1), jnp.nan, a.dtype))
+
+
+@jax.jit
 def _rising(
-    cost: Cost, a: Array, b: Array, eta: Array, tolerance: Array, warm_up: Any, kept: Kept, steps: Array
-) -> Run:
-    """Newton's method at growing values of η; or at the last alone, after `warm_up` updates."""
+    cost: Cost, a: Array, b: Array, eta: Array, tolerance: Array, warm_up: Any, kept: Kept, steps: Array, run: Run,
+    most: Array,
+) -> tuple[Run, Array]:  # fmt: skip
+    """Newton's method at growing values of η; or at the last alone, after `warm_up` updates.
+
+    It continues `run` by at `most` so many steps or values of η, and says whether there is more to do.
+    """
+    cost = cost.stored()
 
     def next_level(now: Run) -> Run:
         """Follow the solution to the next η, and update both sides there."""
@@ -312,7 +359,8 @@ def _rising(
     def goes_on(now: Run) -> Array:
         return (now.level < eta) | ~is_done(now)
 
-    first = eta if warm_up is not None else jnp.minimum(_FIRST, eta)
-    here = Iterate(jnp.zeros_like(a), jnp.zeros_like(b), b, jnp.ones_like(eta), jnp.int32(0))
-    run = Run(first / _FACTOR, here, jnp.int32(0), jnp.full((2, _TRACED + 1), jnp.nan, a.dtype))
-    return jax.lax.while_loop(goes_on, lambda now: jax.lax.cond(is_done(now), next_level, newton, now), run)
+    def advance(now: tuple[Run, Array]) -> tuple[Run, Array]:
+        return jax.lax.cond(is_done(now[0]), next_level, newton, now[0]), now[1] + 1
+
+    run, _ = jax.lax.while_loop(lambda now: goes_on(now[0]) & (now[1] < most), advance, (run, jnp.int32(0)))
+    return run, goes_on(run)

@@ -57,7 +57,7 @@ class SparsePlan(eqx.Module, Result):
     - `bound`: no plan with at most k entries in a line has a lower `value`.
     - `dual_error`: the marginal error of the plan that belongs to this bound. Where it is 0, that one is returned, and
       it is the best of all.
-    - `steps`: of the solver for the bound.
+    - `steps`: of the solver for the bound; `interrupted`, whether Ctrl-C ended that.
 
     It is a `Result` whose `x` is the dense matrix. It is a success if it meets its marginals, its `gap` is a small part
     of what it saves on the independent plan, and no extreme costs have blurred it at the default γ.
@@ -78,6 +78,7 @@ class SparsePlan(eqx.Module, Result):
     by_rows: bool = eqx.field(static=True)
     has_default_gamma: bool = eqx.field(static=True, default=False)
     unscaled: tuple[str, ...] = eqx.field(static=True, default=())
+    interrupted: bool = eqx.field(static=True, default=False)
 
     @property
     def x(self) -> Float[Array, "n m"]:
@@ -86,7 +87,8 @@ class SparsePlan(eqx.Module, Result):
     @property
     def status(self) -> Status:
         has_sums, is_best, _ = self._tests
-        return converged_if("sparsity_constrained_ot", has_sums & is_best, self.steps, Ending.UNCERTIFIED)
+        otherwise = Ending.INTERRUPTED if self.interrupted else Ending.UNCERTIFIED
+        return converged_if("sparsity_constrained_ot", has_sums & is_best, self.steps, otherwise)
 
     @property
     def success(self) -> Any:

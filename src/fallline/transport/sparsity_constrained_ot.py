@@ -38,23 +38,29 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-import optax
 from jaxtyping import Array, Float
 
-from ..core.errors import InputError, check_choice, check_count, check_flag, check_positive, is_traced, warn
+from ..core.errors import (
+    InputError,
+    check_choice,
+    check_count,
+    check_flag,
+    check_positive,
+    is_traced,
+    is_transformed,
+    warn,
+)
 from ..core.setup import check_key
 from .cost import Cost
 from .cost_range import EXTREME, usual_range
 from .inputs import costs_of, count, in_units, real, weights
-from .quasi_newton import lowest
+from .sparse_dual import Dual, reward
 from .sparse_plan import SparsePlan, prices, shares
-from .sparse_refit import SWEEPS, Chosen, across, refitted, semi_dual
+from .sparse_refit import SWEEPS, Chosen, refitted
 
 __all__ = ["sparsity_constrained_ot"]
 
 _FEW = 10  # entries in a line, by default
-_COARSE = 1e-3  # the largest marginal error that rounding excuses
-_RATE = 0.03  # of Adam at its start, for costs whose range is 1
 
 
 def sparsity_constrained_ot(
@@ -92,7 +98,8 @@ def sparsity_constrained_ot(
     - `tolerance`: the marginal error that ends the run; `steps`: the maximum number of steps of the solver.
     - `standardize`: as for `sinkhorn_newton_sparse`.
 
-    **Returns:** the plan, see `SparsePlan`. Check its `success`, or its `marginal_error` and `gap`.
+    **Returns:** the plan, see `SparsePlan`. Check its `success`, or its `marginal_error` and `gap`. After
+    Ctrl-C it is fitted from the potentials so far.
 
     It can be used inside `jit`, `vmap` and derivatives, which hold the plan fixed: that is exact for `value`.
 
@@ -112,7 +119,7 @@ def sparsity_constrained_ot(
      [0.   0.25]]
     ```
     """
-    given, unscaled = in_units(costs_of(x, y, cost), x, standardize)
+    ground, unscaled = in_units(costs_of(x, y, cost), x, standardize)
     has_default_gamma, gamma = gamma is None and unbalanced is None, 1.0 if gamma is None else gamma
     check_choice("sparse", sparse, ("columns", "rows"))
     for name, number in {"gamma": gamma, "tolerance": tolerance, "unbalanced": unbalanced}.items():
@@ -124,26 +131,27 @@ def sparsity_constrained_ot(
         check_count("batch_size", batch_size, 1)
         if dual:
             raise InputError("batch_size", batch_size, "None with dual=True, whose variables belong to all lines")
-    a, b = weights(given, a, b, balanced=unbalanced is None)
+    a, b = weights(ground, a, b, balanced=unbalanced is None)
     by_rows = sparse == "rows"
-    lines, masses, sums = (given, a, b) if by_rows else (given.T, b, a)
+    lines, masses, sums = (ground, a, b) if by_rows else (ground.T, b, a)
     k = _count(k, *lines.shape, unbalanced is None)
     if batch_size is not None:
         batch_size = min(int(batch_size), len(masses))
     drawn = check_key(key, "the samples")
     numbers = (None if value is None else real(value, a) for value in (gamma, unbalanced, tolerance))
-    given = jax.lax.stop_gradient((lines, masses, sums, *numbers, count(steps)))
+    given: Any = jax.lax.stop_gradient((lines, masses, sums, *numbers, count(steps)))
     notes = {"by_rows": by_rows, "has_default_gamma": has_default_gamma, "unscaled": unscaled}
 
     def solved(span: float) -> SparsePlan:
-        options = {"k": k, "dual": bool(dual), "batch_size": batch_size, "span": real(span, a)}
-        entries, places, *found = solve(*given, drawn, **options)
-        return SparsePlan(lines, entries, places, prices(lines, places), *found, **notes)
+        options: dict[str, Any] = {"k": k, "dual": bool(dual), "batch_size": batch_size, "span": real(span, a)}
+        so_far, interrupted = (None, False) if is_transformed() else Dual(*given, key=drawn, **options).if_long()
+        entries, places, *found = solve(*given, drawn, **options, so_far=so_far)
+        return SparsePlan(lines, entries, places, prices(lines, places), *found, **notes, interrupted=interrupted)
 
     if not has_default_gamma or is_traced((lines, given, drawn, jnp.zeros(()))):
         return solved(0.0)
     usual = usual_range(lines)
-    if 0 < EXTREME * usual < lines.spread() and (plan := solved(usual)).success:
+    if 0 < EXTREME * usual < lines.spread() and ((plan := solved(usual)).success or plan.interrupted):
         return plan
     plan = solved(0.0)
     for message in plan.warnings[len(unscaled) :]:
@@ -168,41 +176,20 @@ def _count(k: Any, lines: int, others: int, balanced: bool) -> int:
 def solve(
     lines: Cost, masses: Array, sums: Array, gamma: Any, price: Any, tolerance: Any, steps: Any, key: Array,
     *, k: int, dual: bool = False, batch_size: int | None = None, sweeps: int = SWEEPS, span: Any = 0.0,
+    so_far: Any = None,
 ) -> tuple[Array, ...]:  # fmt: skip
     """The fields of a `SparsePlan` from `entries` to `steps`, without `prices`; `sweeps` is for `refitted`.
 
-    `span` is the unit of the costs, or 0 for their range.
+    `span` is the unit of the costs, or 0 for their range. `so_far` is the last state of the `Dual`, if that has run.
     """
-    spread, total = lines.spread(), jnp.sum(masses)
-    spread = jnp.where(span > 0, span, jnp.where(spread > 0, spread, 1))
-    lines, masses, sums = lines.times(1 / spread).stored(), masses / total, sums / total
-    rounding = 4 * jnp.finfo(sums.dtype).eps * max(lines.shape) / gamma
-    tolerance = jnp.maximum(tolerance, jnp.minimum(rounding, _COARSE))
-    n = len(sums)
-
-    def semi(alpha: Array) -> tuple[Array, Array]:
-        scores, places = lines.largest(alpha, k)
-        value, given, _ = semi_dual(scores, places, masses, gamma, sums)
-        reward, wanted = _reward(alpha, sums, price)
-        return value - reward, given - wanted
-
-    def whole(z: Array) -> tuple[Array, Array]:
-        scores, places = lines.largest(z[:n], k)
-        entries = jnp.maximum(scores + z[n:, None], 0) / gamma
-        (reward, wanted), (more, full) = _reward(z[:n], sums, price), _reward(z[n:], masses, price)
-        slopes = across(entries, places, sums) - wanted, jnp.sum(entries, axis=1) - full
-        return gamma / 2 * jnp.sum(entries**2) - reward - more, jnp.concatenate(slopes)
-
-    if batch_size is None:
-        start = jnp.zeros(n + dual * len(masses), sums.dtype)
-        z, least, taken = lowest(whole if dual else semi, start, tolerance, steps)
-    else:
-        z = _sampled(lines, masses, sums, gamma, price, steps, key, k, batch_size)
-        least, taken = semi(z)[0], jnp.asarray(steps, jnp.int32)
+    problem = Dual(lines, masses, sums, gamma, price, tolerance, steps, key, span, k, dual, batch_size)
+    problem, spread, total = problem.normalized()
+    lines, masses, sums, tolerance, n = problem.lines, problem.masses, problem.sums, problem.tolerance, len(sums)
+    z, least, taken = problem.end(problem.until(problem.start(), steps) if so_far is None else so_far)
     alpha, asked = z[:n], (masses, sums)
     if price is not None:
-        masses = _reward(z[n:], masses, price)[1] if dual else masses
-        sums = _reward(alpha, sums, price)[1]
+        masses = reward(z[n:], masses, price)[1] if dual else masses
+        sums = reward(alpha, sums, price)[1]
         sums = sums * (jnp.sum(masses) / jnp.sum(sums))
     penalty = sum(
         (0 if price is None else price) * _divergence(*pair) for pair in zip((masses, sums), asked, strict=True)
@@ -225,31 +212,5 @@ def solve(
     )  # fmt: skip
 
 
-def _reward(alpha: Array, weights: Array, price: Any) -> tuple[Float[Array, ""], Array]:
-    """min_r r·α + price · KL(r | weights), and the best r; without a price r is fixed."""
-    if price is None:
-        return jnp.vdot(weights, alpha), weights
-    sums = weights * jnp.exp(-alpha / price)
-    return price * jnp.sum(weights - sums), sums
-
-
 def _divergence(r: Array, weights: Array) -> Float[Array, ""]:
     return jnp.sum(jax.scipy.special.xlogy(r, r / weights) - r + weights)
-
-
-def _sampled(
-    lines: Cost, masses: Array, sums: Array, gamma: Any, price: Any, steps: Any, key: Array, k: int, size: int
-) -> Float[Array, " others"]:
-    """α by Adam, from the gradients of some of the lines."""
-    adam = optax.scale_by_adam()
-
-    def step(t: Array, now: Any) -> Any:
-        alpha, state = now
-        at = jax.random.randint(jax.random.fold_in(key, t), (size,), 0, len(masses))
-        scores, places = lines.at(at).largest(alpha, k)
-        _, given, _ = semi_dual(scores, places, masses[at], gamma, sums)
-        slope, state = adam.update(given * (len(masses) / size) - _reward(alpha, sums, price)[1], state)
-        return alpha - _RATE * (1 - t / steps) * jnp.asarray(slope), state
-
-    start = jnp.zeros_like(sums)
-    return jax.lax.fori_loop(0, steps, step, (start, adam.init(start)))[0]
