@@ -161,3 +161,10 @@ def test_the_catalog_describes_the_claims_that_there_are(name):
     for stored in () if is_changed(row) else committed(name)["claims"]:  # other code may have stored other numbers
         effects = effects_of(claims[stored["name"]], stored)["effects"]
         assert [effect["seen"] for effect in effects] == [effect["seen"] for effect in stored.get("effects", [])]
+
+
+@pytest.mark.parametrize("name", [name for name, row in catalog().items() if row.headline.claims])
+def test_a_headline_comparison_is_judged_by_its_effects(name):
+    row = catalog()[name]
+    headline = [claim for claim in claims_of(row) if claim.name in row.headline.claims]
+    assert [claim.name for claim in headline if claim.kind == "comparison" and not claim.effects] == []

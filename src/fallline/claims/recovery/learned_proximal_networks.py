@@ -53,7 +53,7 @@ LAPLACE = Claim(
     "proximal map of |x|, and |x| itself.",
     refuted_by="a root mean square distance from the soft threshold above 0.1 on [−3, 3], a denoiser that falls "
     "somewhere, or a prior whose slope over |x| is outside of [0.85, 1.1].",
-    kind="comparison",
+    kind="exact recovery",
     source="Figure 2",
     tolerance="Regression baselines. Medians are 0.21 from the soft threshold.",
     build=_laplace,
