@@ -74,3 +74,16 @@ def test_a_large_constant_and_a_poor_start_do_not_excuse_a_run_that_is_still_fal
 
     found = fl.minimize(valley, np.float32([1, 0]), fl.optimizer(optax.sgd, learning_rate=2e-5))
     assert found.x[1] < 1 and not found.success
+
+
+@pytest.mark.parametrize("size", [2, 6])
+@pytest.mark.parametrize("steepness", [100, 1e4])
+def test_the_floor_of_a_bent_valley_is_not_least(size, steepness):
+    """Rosenbrock's function plus 1: a straight step gains less than 3%, and the way along the valley more than 10%."""
+
+    def valley(x):
+        return 1 + np.sum(steepness * (x[1:] - x[:-1] ** 2) ** 2 + (1 - x[:-1]) ** 2)
+
+    for first, expected in (-0.5, False), (0.0, False), (0.5, False), (1.0, True):
+        x = first ** (2.0 ** np.arange(size))
+        assert Nearby(valley, x, valley(x), 0.03 * valley(x)).is_least() is expected

@@ -2,7 +2,7 @@
 
 Along each direction of a basis, a step is sought at which the function rises by about the tolerance. The differences at
 those steps give a quadratic model, whose minimum is tried and whose axes are the next basis. So a narrow valley is
-followed, where a search along the coordinates would end.
+followed, where a search along the coordinates would end. A simplex search in the last basis follows its bends.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import numpy as np
 __all__ = ["Nearby"]
 
 _ROUNDS = 4
+_VALUES = 200  # for each variable, at the most, in the simplex search
 _FACTOR, _RESIZINGS = 4.0, 30  # of a step, and how often at the most
 _ROUND = 0.2  # the least curvature of a basis in which no valley hides, as a share of the largest
 
@@ -57,9 +58,28 @@ class Nearby:
                 for share in 1.0, 0.25:
                     self._rise(-share * slopes / np.maximum(np.abs(curvatures), 1e-6) @ basis)
                 if curvatures[0] > _ROUND * curvatures[-1]:
-                    return not self._has_gained
+                    return not self._has_gained and self._is_least_downhill(basis * np.sqrt(self._level))
                 basis = basis * np.sqrt(self._level)
         return False
+
+    def _is_least_downhill(self, basis: np.ndarray) -> bool:
+        """Whether Nelder and Mead's method gains nothing either: it follows a valley that bends out of the model."""
+        import scipy.optimize
+
+        def rise(z: np.ndarray) -> float:
+            return 0.0 if self._has_gained else self._rise(z @ basis)
+
+        size = len(basis)
+        simplex = np.vstack([np.zeros(size), np.eye(size) / _FACTOR])
+        options = {
+            "initial_simplex": simplex,
+            "maxfev": _VALUES * size,
+            "xatol": 0.01,
+            "fatol": np.inf,
+            "adaptive": True,
+        }
+        scipy.optimize.minimize(rise, simplex[0], method="Nelder-Mead", options=options)
+        return not self._has_gained
 
     @property
     def _has_gained(self) -> bool:
