@@ -252,7 +252,7 @@ def along(a: PyTree, b: PyTree, share: Any) -> PyTree:
 def curvature(gradient: Callable[[PyTree], PyTree], y: PyTree) -> tuple[Float[Array, ""], PyTree]:
     """The largest curvature |λ| at `y` of the function with this gradient, by 20 power iterations; 1 where it is 0.
 
-    With the vector that they end in, `followed` goes on as y moves.
+    With the vector that they end in, `followed` continues as y moves.
     """
 
     def power(_: Any, carry: tuple[PyTree, Array]) -> tuple[PyTree, Array]:

@@ -170,7 +170,7 @@ def in_its_unit(solver: Solver, problem: Any, point: PyTree) -> Solver:
 
 @eqx.filter_jit
 def _steepest(problem: Any, point: PyTree) -> Float[Array, ""]:
-    """The largest curvature of g in y, or a share of that of f or g in the pair; 0 if both are linear."""
+    """The largest curvature of g in y, or a fraction of that of f or g in the pair; 0 if both are linear."""
 
     def largest(function: Callable[[PyTree], Array], at: PyTree) -> Array:
         return trees.norm(curvature(jax.grad(function), at)[1])

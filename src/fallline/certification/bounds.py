@@ -118,7 +118,7 @@ class Box:
         self.problem = Restricted(problem, x, self.places, lower[~held], upper[~held])
 
     def complete(self, facts: dict[str, Any]) -> dict[str, Any]:
-        """The facts of a certificate, with the way out as a direction of the whole point."""
+        """The facts of a certificate, with the descent direction in all variables."""
         facts = {"value": self.value, "gradient_norm": 0.0, **facts, "multipliers": self.multipliers}
         if facts.get("step") is not None:
             change = np.zeros_like(self.flat)

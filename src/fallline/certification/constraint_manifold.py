@@ -98,7 +98,7 @@ class Surface:
         self.problem = OnSurface(problem, x, *(a.astype(dtype) for a in parts))
 
     def complete(self, facts: dict[str, Any]) -> dict[str, Any]:
-        """The facts of a certificate, with the way out as a direction of the whole point."""
+        """The facts of a certificate, with the descent direction in all variables."""
         facts = {"value": self.value, "gradient_norm": 0.0, **facts, "multipliers": self.multipliers}
         for name, power in _UNITS.items():
             if facts.get(name) is not None:

@@ -56,7 +56,7 @@ def _mismatch(at: Examination, smooth: float) -> float:
         return float(np.linalg.norm((ahead.astype(np.float64) - behind) / (2 * h) - product))
 
     def noise(h: float, size: float) -> float:
-        """The share of rounding errors in a difference over h, at a point of this size."""
+        """The fraction of rounding errors in a difference over h, at a point of this size."""
         return (4 * at.rounding * at.scale * size + at.errors.gradient) / h
 
     found, least = off(h), 30 * root * max(at.scale, at.rounding)

@@ -199,7 +199,7 @@ class Examination:
         return f"the value falls toward 0 for as long as {grown} grow: no finite minimum without weight decay"
 
     def undecided(self, reason: str) -> Finding:
-        """The verdict from values alone, where derivatives prove nothing."""
+        """The verdict from function values only, where derivatives prove nothing."""
         lower = self.lower_nearby()
         if self.bound is not None and self.value <= self.bound and lower is None:
             return Finding(Verdict.GLOBAL_MINIMUM, "the value is the declared lower bound")

@@ -315,7 +315,7 @@ class TransductiveFewShot(ClassifierMixin, BaseEstimator):
         return self.classes_[best]
 
     def _compared(self, points: Any) -> Float[np.ndarray, "n d"]:
-        """As the method compares points: their directions from the center, or in units of their spread."""
+        """As the method compares points: their directions from the center, or in units of their standard deviation."""
         moved = points - self._middle
         if not self.directions:
             return moved / self._spread

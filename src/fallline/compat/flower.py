@@ -64,12 +64,12 @@ def apps(
 
     A node that does not answer in time, or whose reply is malformed or NaN, is left out of that round and named in the
     log. A node with another method, another shape of the model, or a table with other columns than most have, is
-    refused. Clients are numbered in the order of the `partition-id` in their nodes' configurations. A restarted node
+    rejected. Clients are numbered in the order of the `partition-id` in their nodes' configurations. A restarted node
     is recognized by that id and its number of rows. Functions, such as the loss or a schedule, are not compared.
 
     **Arguments:**
     - `method`: one with a server: any of `fallline.federated`, and `diff2` and `decentralized_noise`.
-    - `loss`, `x0`, `rounds`, `batch_size`, `held_out` (a share), `weights`, `evaluate`, `statistics`: as for
+    - `loss`, `x0`, `rounds`, `batch_size`, `held_out` (a fraction), `weights`, `evaluate`, `statistics`: as for
       `fallline.federated.train`.
     - `load`: `load(context)` returns a node's own arrays, such as `(X, y)`, the same at each call. They stay there.
     - `nodes`: the run begins when so many are connected, with all that are.

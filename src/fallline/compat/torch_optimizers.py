@@ -47,7 +47,7 @@ class OptaxOptimizer(Optimizer):
     having the gradient 0. A transformation that needs the loss gets it from `step(closure)`; one that needs
     Hessian–vector products needs gradients with their graph, as from `backward(create_graph=True)`.
 
-    **Raises:** `InputError` for options that the factory refuses, and for complex parameters.
+    **Raises:** `InputError` for options that the factory rejects, and for complex parameters.
     """
 
     def __init__(self, params: Any, factory: Factory, lr: float = 1e-3, **options: Any):

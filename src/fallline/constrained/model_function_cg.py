@@ -64,10 +64,11 @@ class ModelState(State):
 
 
 class _SmallGap(StoppingRule):
-    """The gap is within the rounding error of the value, or a small share of both the value and the largest gap.
+    """The gap is within the rounding error of the value, or a small fraction of both the value and the largest gap.
 
-    Neither share is enough alone: a constant makes the value large, and a poor start the first gaps. Where the least
-    value is 0 the gap is never a small share of it, and the run continues until rounding keeps the value from falling.
+    Neither fraction is enough alone: a constant makes the value large, and a poor start the first gaps. Where the least
+    value is 0 the gap is never a small fraction of it, and the run continues until rounding keeps the value from
+    falling.
     """
 
     needs: ClassVar[frozenset[str]] = frozenset({"value", "gap"})

@@ -5,7 +5,7 @@ within a factor. Each node with a prize grows a moat at unit speed until its pri
 edge, their clusters become one with what is left of both prizes. At g growing clusters the rest is dropped, and the
 trees are pruned:
 
-- `"gw"` cuts off each cluster that had stopped growing before it was joined, unless the tree goes on through it;
+- `"gw"` cuts off each cluster that had stopped growing before it was joined, unless the tree continues through it;
 - `"strong"` keeps the subtree with the largest prizes minus costs, which is exact on each tree.
 
 Source: M. X. Goemans and D. P. Williamson, *A General Approximation Technique for Constrained Forest Problems*, SIAM J.

@@ -107,9 +107,9 @@ def exact(calls: Calls, laps: Any) -> Calls:
 
 
 def cost_vector(weights: Mapping[str, float], known: Mapping[str, float] = COST) -> dict[str, float]:
-    """The price of one call of each oracle: from `weights`, or from `known` where it is not given there.
+    """The cost weight of one call of each oracle: from `weights`, or from `known` where it is not given there.
 
-    **Raises:** `InputError` for a name that is no oracle, or a price that is not a number of at least 0.
+    **Raises:** `InputError` for a name that is no oracle, or a weight that is not a number of at least 0.
     """
     if not isinstance(weights, Mapping):
         raise InputError("weights", repr(weights), "costs by the names of oracles, such as {'hvp': 2.0}")

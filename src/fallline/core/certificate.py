@@ -40,7 +40,7 @@ class Certificate:
     - `lower`: a lower bound of λ_min. `method` says how it was found: "dense" (eigenvalues) or "factorization" (the
       inertia of LDLᵀ), in which rounding errors are included, or "lanczos"
       (holds with probability at least 1 − `failure_probability`, from `lanczos_steps` steps with a random
-      start, and `spread`, the spread of the spectrum).
+      start, and `spread`, the range of the spectrum).
     - `curvature_tolerance`: the curvature that counts as zero: the given relative tolerance times ‖H‖.
     - `symmetry_dimension`: the number of directions left out because the objective declares them symmetric;
       `symmetry_residual`: the largest ‖Ht‖/‖H‖ measured on unit tangents t (None without symmetry, and at kinks).

@@ -58,7 +58,7 @@ _TESTS = 16  # a run that ended has the code `ending + _TESTS * (index of the ru
 
 
 class Monitor(eqx.Module):
-    """What decides whether a run goes on. `measures` is None where the solver's state has them.
+    """What decides whether a run continues. `measures` is None where the solver's state has them.
 
     `code` is positive once the run has ended, see `encode`. Until then it is minus the number of judgments since the
     measures last changed. Both are in one integer because XLA runs a separate kernel for each scalar of a loop.

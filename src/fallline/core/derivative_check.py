@@ -1,7 +1,7 @@
 """A check of derivatives that a user wrote by hand, against differences of what they should be the derivatives of.
 
 A correct derivative may seem wrong: at a kink, or where the step of the differences does not suit the function. So a
-derivative is refused only if no step confirms it, at any of several points.
+derivative is rejected only if no step confirms it, at any of several points.
 """
 
 from __future__ import annotations

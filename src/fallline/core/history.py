@@ -10,10 +10,10 @@ MOST_RECORDS = 100_000
 
 
 class History:
-    """Records, numbered from 0. Each is a row of quantities; in a sweep, one row for each lane.
+    """Records, numbered from 0. Each is a row of quantities; in a sweep, one row for each run.
 
     Up to `most` evenly spaced records are kept: when there are more, every second one is dropped. The last record is
-    always kept, and so is the one (for each lane) with the lowest finite number in the column `best`, if that is given.
+    always kept, and so is the one (for each run) with the lowest finite number in the column `best`, if that is given.
     What is kept does not depend on the chunks in which records arrive: a resumed run has the same history.
     """
 

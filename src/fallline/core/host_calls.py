@@ -23,7 +23,7 @@ __all__ = ["call_host", "host_errors", "reported"]
 def call_host(
     function: Callable[..., Any], length: int, *vectors: Float[Array, " n"], written: tuple[Any, ...]
 ) -> Float[Array, " length"]:
-    """What `function` returns for the vectors, in their dtype; it gets them as NumPy's, in 64 bits.
+    """What `function` returns for the vectors, in their dtype; it gets them as NumPy's, in float64.
 
     `length`: of its answer; `written`: what of it the user wrote, which a checkpoint's fingerprint of the run covers.
     """

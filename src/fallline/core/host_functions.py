@@ -1,6 +1,6 @@
 """Python functions of NumPy arrays as an objective, with central differences in the place of missing derivatives.
 
-Everything here is NumPy, since JAX must not be called from its own callbacks, and in 64 bits wherever the functions
+Everything here is NumPy, since JAX must not be called from its own callbacks, and in float64 wherever the functions
 return them. A point is one real vector, laid out as by `trees.flatten`.
 """
 
@@ -51,7 +51,7 @@ class Form:
         return np.concatenate(parts)
 
     def unflatten(self, vector: Vector, *, keeps_dtypes: bool = False) -> PyTree:
-        """The pytree of a vector, as new arrays, which a user's function may change: in 64 bits, or as they were."""
+        """The pytree of a vector, as new arrays, which a user's function may change: in float64, or as they were."""
         leaves: list[np.ndarray] = []
         at = 0
         for shape, is_complex in zip(self.shapes, self.complex, strict=True):

@@ -189,7 +189,7 @@ def as_floats(
     - `argument`, `expected`: for the message, such as `"data"` and `"a real array of shape (rows, d)"`.
     - `ndim`: the number of axes, where it is fixed.
     - `complex`: whether complex numbers are allowed.
-    - `finite`: whether NaN and infinity are refused.
+    - `finite`: whether NaN and infinity are rejected.
 
     **Raises:** `InputError` for anything but an array of numbers, for another number of axes, and for no entries.
     """
@@ -327,7 +327,7 @@ def without_integers(x0: PyTree) -> PyTree:
 
 
 def is_float64(x0: PyTree) -> bool:
-    """Whether a start is made of Python's numbers and NumPy's in 64 bits."""
+    """Whether a start is made of Python's numbers and NumPy's in float64."""
     if is_nnx_module(x0) or _holds_module(x0):
         return False
     leaves = jax.tree.leaves(without_integers(x0))

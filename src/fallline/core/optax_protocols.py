@@ -1,6 +1,6 @@
 """Optax transformations that need more than `update(gradient, state, params)`, recognized by their states.
 
-Lookahead keeps two points. Sophia and opaque SAM call the objective themselves. What cannot be served is refused by
+Lookahead keeps two points. Sophia and opaque SAM call the objective themselves. What cannot be served is rejected by
 name.
 """
 

@@ -29,5 +29,5 @@ class LeastSquares(Problem):
 
     @property
     def prices(self) -> Mapping[str, float]:
-        """The common prices, and that of `tangent`, the derivative of all residuals along one direction."""
+        """The common cost weights, and that of `tangent`, the derivative of all residuals along one direction."""
         return {**COST, "tangent": 1.0}

@@ -1,9 +1,9 @@
 """`sweep`: one problem with many solvers, keys and initial points at once.
 
-All runs ("lanes") are vectorized into one compiled loop, so that a step of 64 lanes costs little more than one of a
-single lane. A lane that has ended keeps its state while the others go on.
+All runs are vectorized into one compiled loop, so that a step of 64 runs costs little more than one of a
+single run. A run that has ended keeps its state while the others continue.
 
-The result of a lane does not depend on the other lanes, bit for bit. `minimize` agrees with it up to rounding, because
+The result of a run does not depend on the others, not even in its last bit. `minimize` agrees with it up to rounding, because
 the compiler may fuse a product and a sum (FMA) in one program and not in the other. Without FMA
 (`XLA_FLAGS=--xla_cpu_max_isa=AVX`) the bits are equal too, on objectives without matrix products.
 """
@@ -51,11 +51,11 @@ _AXES = Settings(0, None, None)  # type: ignore[arg-type]  # each lane has a key
 
 
 class Sweep(Solution):
-    """The `Solution` of a sweep, with two more fields that have a number for each lane.
+    """The `Solution` of a sweep, with two more fields that have a number for each run.
 
     **Fields:**
     - `cost`: of the oracle calls that the method made itself, in gradients, as in a race; None where the problem
-      has no price for one of them.
+      has no cost weight for one of them.
     - `metrics`: by name, the value of each metric at the final point.
     """
 
@@ -195,7 +195,7 @@ def metrics_at(metrics: Mapping[str, Callable[[PyTree], Any]], x: PyTree) -> dic
 
 
 def minibatch_share(problem: Any) -> float:
-    """The share of the data that is in one minibatch; 1 where the problem has no minibatches."""
+    """The fraction of the data that is in one minibatch; 1 where the problem has no minibatches."""
     batch = getattr(problem, "batch_size", None)
     return 1.0 if batch is None else batch / problem.size
 
@@ -239,7 +239,7 @@ def _advance(
     static: Static,
     plan: Plan,
 ) -> tuple[Carry, Array, Array]:
-    """Run all lanes up to step `until`, or until all have ended, and write the records to `table`."""
+    """Run all members up to step `until`, or until all have ended, and write the records to `table`."""
     problem, solver, settings = static.join(leaves)
 
     def one(solver: Solver, settings: Settings, carry: Carry, step: Array) -> tuple[Carry, Array, Array | None]:

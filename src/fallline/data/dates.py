@@ -128,7 +128,7 @@ def _words(day: str) -> str:
 
 
 def _irregularity(dates: np.ndarray) -> float:
-    """The share of the regular steps from the first date to the last that have no date."""
+    """The fraction of the regular steps from the first date to the last that have no date."""
     dates = np.unique(dates[~np.isnat(dates)])
     months = months_of(dates)
     steps = np.diff(dates.astype("datetime64[D]").astype(np.int64) if months is None else months)

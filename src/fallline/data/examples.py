@@ -1,4 +1,4 @@
-"""Labeled examples from a table: numbers to predict from, and the class and the owner of each row."""
+"""Labeled examples from a table: numbers to predict from, and the class and the client of each row."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _NO_CLASS = ("NA", "NaN", "nan", "N/A", "n/a", "#N/A", "NULL")
 
 
 class Examples(NamedTuple):
-    """Features, classes and owners of some rows, the lines of those rows, and the account of their file."""
+    """Features, classes and clients of some rows, the lines of those rows, and the summary of their file."""
 
     features: np.ndarray
     labels: np.ndarray

@@ -32,7 +32,7 @@ class Observed(NamedTuple):
 
 
 class Labeled(NamedTuple):
-    """A matrix with the columns of `labels` in front of it and the `header` above both, and the account of its file."""
+    """A matrix with the columns of `labels` in front of it and the `header` above both, and the summary of its file."""
 
     entries: Observed
     reading: Reading

@@ -1,4 +1,4 @@
-"""The account of what was read from a file, which every command prints."""
+"""The summary of what was read from a file, which every command prints."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 Mini-batch training never aims at a gradient of zero, so `certify` has little to say about it. The questions here are
 others. Does the model use its inputs? Is it noise or slope that is left? How far is the learning rate from the edge of
-stability? Do all parameters get gradients and updates? Trials then decide: the optimizer goes on for some steps as it
+stability? Do all parameters get gradients and updates? Trials then decide: the optimizer continues for some steps as it
 is, and again with each remedy that the measurements suggest.
 """
 

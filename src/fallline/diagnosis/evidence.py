@@ -41,7 +41,7 @@ def scale_of(found: Diagnosis) -> float:
 
 
 def exceeds(found: Diagnosis, number: Estimate, share: float, errors: float = 2) -> bool:
-    """Whether a change of the loss is above so many standard errors, and at least this share of its scale."""
+    """Whether a change of the loss is above so many standard errors, and at least this fraction of its scale."""
     return number.value > errors * number.error and number.value >= share * scale_of(found)
 
 

@@ -59,7 +59,7 @@ class Monitor:
     last two follow the training by one step of the power method a measurement; `noise` is a mean over ten. The
     power method finds the eigenvalue of the largest size: near a saddle both may be negative. The optimizer's rates are
     read at every twentieth measurement, so that `edge` lags behind a schedule. Where model, batch or loss are no longer
-    finite, a row has only `step`, `seconds` and an infinite `loss`, and the training goes on.
+    finite, a row has only `step`, `seconds` and an infinite `loss`, and the training continues.
 
     **Raises:** `InputError` as `diagnose` does, at the first measurement, and for a call without a batch.
     """

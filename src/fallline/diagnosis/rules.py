@@ -139,7 +139,7 @@ def _initialization(found: Diagnosis, training: Training) -> list[Finding]:
 
 
 def _poor_start(found: Diagnosis, share: float) -> list[Finding]:
-    """A model that the same training of new weights overtakes within a trial, by this share of the loss's scale."""
+    """A model that the same training of new weights overtakes within a trial, by this fraction of the loss's scale."""
     if (trial := found.revived.get(AS_IT_IS)) is None or not learns(found, trial):
         return []
     lead, least = found.trials[AS_IT_IS].loss.value - trial.loss.value, share * scale_of(found)

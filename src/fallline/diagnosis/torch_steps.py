@@ -34,7 +34,7 @@ class _State(NamedTuple):
 class TorchSteps:
     """The optimizer of a module, with its groups and its present learning rates.
 
-    With `restarts`, a schedule that is at 0, as after the `Trainer`, goes on at half of its peak: its usual mean.
+    With `restarts`, a schedule that is at 0, as after the `Trainer`, continues at half of its peak: its usual mean.
     """
 
     def __init__(self, optimizer: Any, state: Any, model: TorchModel, restarts: bool = False):

@@ -48,7 +48,7 @@ class Training:
     `x` is the present point. `loss(x, i)`, `gradient(x, i)` and `product(x, v, i)` are of batch `i`. `run` is the state
     of the training now, and `follow` makes one step from it. Each of these first calls `tick`, which may raise
     `Stopped`. Gradients are clipped to `max_grad_norm` before a step. With `restarts`, a PyTorch schedule whose rate
-    is 0 goes on at half of its peak rate.
+    is 0 continues at half of its peak rate.
     """
 
     def __init__(

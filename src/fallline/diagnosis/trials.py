@@ -1,4 +1,4 @@
-"""Trials: the optimizer goes on for some steps with one thing changed, and the loss is measured on other batches."""
+"""Trials: the optimizer continues for some steps with one thing changed, and the loss is measured on other batches."""
 
 from __future__ import annotations
 

@@ -63,7 +63,7 @@ class Place(NamedTuple):
 class Attack(eqx.Module):
     """An attack by the last `byzantine` workers.
 
-    A `Round` refuses more of them than its aggregator tolerates, unless `beyond_tolerance=True`.
+    A `Round` rejects more of them than its aggregator tolerates, unless `beyond_tolerance=True`.
     """
 
     random: ClassVar[bool] = False

@@ -183,6 +183,8 @@ def byzantine_pgd(
     `theory_parameters` gives the theorem's parameters. The run ends by the method's own test, at the point before the
     last perturbations.
 
+    **Returns:** a solver of a `Sharded` problem, for `minimize`.
+
     **Raises:** `InputError` for numbers that are not positive, for `reads`, and as `Round` does.
 
     **Example:** One of nine workers is Byzantine. The run leaves the saddle point at 0 and ends at a minimum, (0, ±1).

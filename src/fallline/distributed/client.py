@@ -82,7 +82,8 @@ def descend(
 ) -> tuple[PyTree, Any, Float[Array, ""]]:
     """Local steps of an Optax optimizer along `gradient(x, k) -> (value, direction)`, for k = 0, …, `steps` − 1.
 
-    **Returns:** the last point, the optimizer's state (it goes on from `inner`, if given), and the mean of the values.
+    **Returns:** the last point, the optimizer's state (it continues from `inner`, if given), and the mean of the
+    values.
     """
 
     def step(k: Array, carry: Any) -> Any:

@@ -26,7 +26,7 @@ Departures: the formula for Λ is a reconstruction that was not checked against 
 constant, which is a choice here too, and its clip has no effect. Every device keeps the whole outer state.
 
 Use it where sending a model takes about as long as the local steps; it saves at most half of the time of a round. The
-delay costs stability: where the local steps go the share h of the way to the minimum of a quadratic, it takes
+delay costs stability: where the local steps go the fraction h of the way to the minimum of a quadratic, it takes
 α h / Λ < 1 − β. The penalty is about 2. So it keeps the defaults stable, and slows a run that is stable without it.
 """
 
@@ -205,6 +205,8 @@ def co2(
     - `penalty`: Λ from the `"norm"` of the gap, or one for each of its `"coordinates"`; a constant; or None for 1.
     - `clip`: φ, the most that a coordinate moves in a round, in units of α γ.
     - `overlap`: with False the mean is applied at once. Without a penalty that is SlowMo, and local SGD for β = 0.
+
+    **Returns:** a solver of a `Sharded` problem for `minimize`, and a method for `federated.train`.
 
     **Raises:** `InputError` for a number out of range.
 

@@ -101,7 +101,7 @@ class Plain(Codec):
 
 
 class _Sparse(Codec):
-    """Sends `k` of the entries, or the share `density` of all (at least one)."""
+    """Sends `k` of the entries, or the fraction `density` of all (at least one)."""
 
     k: int | None = eqx.field(static=True, default=None)
     density: float | None = eqx.field(static=True, default=None)

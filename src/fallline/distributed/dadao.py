@@ -222,6 +222,8 @@ def dadao(
       and the largest curvature at `x0`, with μ at least L/1000; and `train` suits the variables to the data.
     - `events`: gradients and gossips in one step or round; by default 20 for each node.
 
+    **Returns:** a solver of a `Sharded` problem for `minimize`, and a method for `federated.train`.
+
     **Raises:** `InputError` for a disconnected graph, μ ≤ 0 or L < μ; and when a run begins, for a graph with another
     number of nodes than there are workers.
 

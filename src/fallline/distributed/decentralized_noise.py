@@ -160,6 +160,8 @@ def decentralized_noise(
       `state.clients` in any case.
     - `optimizer`: a function from η to an Optax optimizer. Its state is new in each round.
 
+    **Returns:** a solver of a `Sharded` problem for `minimize`, and a method for `federated.train`.
+
     **Raises:** `InputError` for a number out of range or an unknown name.
 
     **Example:** Linear regression on four workers, with gradients taken at noisy weights.

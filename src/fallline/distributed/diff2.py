@@ -297,6 +297,8 @@ def diff2(
       client all that its own reply needs, the default on Flower. For P equal clients that is √P times as much noise.
     - `accountant`: `"exact"`, or `"zcdp"`, which adds more noise than ε needs.
 
+    **Returns:** a solver of a `Sharded` problem for `minimize`, and a method for `federated.train`.
+
     **Raises:** `InputError` for a number out of range, such as ε ≤ 0; and when a run begins, for an empty sample.
 
     **Example:** Differentially private linear regression over four clients. The privacy noise leaves a small error.

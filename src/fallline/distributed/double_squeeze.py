@@ -51,6 +51,8 @@ def double_squeeze(
     - `codec`: Q, for both directions; None is the paper's 1-bit codec, `Signs("l2")`.
     - `options`: channel, attack, blocks and exchange, as for `Round`.
 
+    **Returns:** a solver of a `Sharded` problem, for `minimize`.
+
     **Raises:** `InputError` for a step size that is not positive, and as `Round` does.
 
     **Example:** Linear regression on four workers, with one bit per coordinate in both directions.

@@ -270,6 +270,8 @@ def network_lasso(
     - `standardize`: for a `linear_loss`, whether penalty and ridge are on the weights of standardized features. The
       models are returned for the features as they were given.
 
+    **Returns:** a solver of a `Sharded` problem for `minimize`, and a method for `federated.train`.
+
     **Raises:** `InputError` for a number out of range; and when a run begins, for a graph with more nodes than there
     are workers.
 

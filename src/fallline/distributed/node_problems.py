@@ -2,8 +2,8 @@
 
 The squared loss has a closed form. The two losses with a hinge have a quadratic program over a box as their dual, which
 accelerated projected gradient steps solve. Any other loss takes gradient steps whose size follows the curvature
-(Y. Malitsky and K. Mishchenko, *Adaptive Gradient Descent without Descent*, ICML 2020). The steps go on from those of
-the round before.
+(Y. Malitsky and K. Mishchenko, *Adaptive Gradient Descent without Descent*, ICML 2020). The steps continue from those
+of the round before.
 """
 
 from __future__ import annotations

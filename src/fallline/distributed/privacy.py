@@ -84,7 +84,7 @@ def clipped_gradient(
 
 
 class Releases(NamedTuple):
-    """So many releases with one noise multiplier. Each sees the share `sampled`, drawn anew without replacement."""
+    """So many releases with one noise multiplier. Each sees the fraction `sampled`, drawn anew without replacement."""
 
     multiplier: float
     times: int = 1

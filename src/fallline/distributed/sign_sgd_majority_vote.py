@@ -75,6 +75,8 @@ def sign_sgd_majority_vote(
     - `options`: attack, channel, blocks and exchange, as for `Round`; the theorem covers the attacks `SignFlip` and
       `RandomSigns`.
 
+    **Returns:** a solver of a `Sharded` problem, for `minimize`.
+
     **Raises:** `InputError` for numbers out of range, and as `Round` does, for example if half of the workers or more
     are Byzantine.
 

@@ -2,7 +2,7 @@
 
 For a linear model the gradient of an example is a multiple of its features. So a change of variables that whitens these
 gradients whitens the features, whatever the loss and however the weights are stored. Decompositions are of the
-gradients themselves and in 64 bits: their second moments would lose all digits to a feature such as a year.
+gradients themselves and in float64: their second moments would lose all digits to a feature such as a year.
 """
 
 from __future__ import annotations

@@ -70,6 +70,8 @@ def topk_sparsified(
     - `k`, `density`: K, or its fraction of all entries (at least one entry is sent); by default 1%.
     - `options`: channel, attack, reads and blocks, as for `Round`.
 
+    **Returns:** a solver of a `Sharded` problem, for `minimize`.
+
     **Raises:** `InputError` for a step size that is not positive, for an invalid K, and as `Round` does.
 
     **Example:** Linear regression in which each worker sends its largest coordinate.

@@ -168,6 +168,8 @@ def unreliable_network(
     - `blocks`: by default as many as there are workers, or coordinates if these are fewer.
     - `optimizer`: a function from γ to an Optax optimizer.
 
+    **Returns:** a solver of a `Sharded` problem for `minimize`, and a method for `federated.train`.
+
     **Raises:** `InputError` for a number out of range; and when a run begins, for more blocks than workers.
 
     **Example:** Linear regression on four workers that lose a fifth of their messages.

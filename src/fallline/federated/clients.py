@@ -283,7 +283,7 @@ def _shapes(own: PyTree) -> str:
 
 
 def hold_out(own: PyTree, share: float, number: int) -> tuple[PyTree, PyTree]:
-    """The rows of the client `number` for training, at least one, and a random share for testing, perhaps none.
+    """The rows of the client `number` for training, at least one, and a random fraction for testing, perhaps none.
 
     They do not depend on the key of a run, so that all runs are tested on the same rows.
     """

@@ -44,7 +44,7 @@ _PROBE = 0.1  # the step of a difference, in units of the whitened variables
 
 
 class Sample(NamedTuple):
-    """The same number of rows from each of some clients, shape (clients, rows, …), and the share of each client.
+    """The same number of rows from each of some clients, shape (clients, rows, …), and the fraction of each client.
 
     The weights of a client's rows sum to 1; rows that only fill up have 0.
     """

@@ -168,6 +168,8 @@ def fed_adversarial(
       under the client's current model. It is taken to cost `attack_steps` gradients.
     - `step_size`, `options`: as for `fed_avg`.
 
+    **Returns:** a method for `train`, or a solver of `Clients` for `minimize`.
+
     **Raises:** `InputError` for a number out of range; and when a run begins, for data without a floating array,
     or with several whole numbers a row before it, such as images of bytes.
 

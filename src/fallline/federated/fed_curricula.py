@@ -111,7 +111,7 @@ class FedCurricula(Federation):
         return reply._replace(memory=(reply.memory, None if local is None else y), calls=calls)
 
     def exposed(self, passed: Any, count: Any, least: Any) -> Int[Array, ...]:
-        """How many of `count` things may be drawn when the share `passed` of the steps is done."""
+        """How many of `count` things may be drawn when the fraction `passed` of the steps is done."""
         share = self.initial + (1 - self.initial) * _PACINGS[self.pacing](jnp.minimum(passed / self.until, 1))
         return jnp.clip(jnp.ceil(count * share * (1 - 1e-6)).astype(jnp.int32), least, count)  # 20.000001 is 20
 
@@ -199,6 +199,8 @@ def fed_curricula(
     - `pacing`: `"linear"`, `"quadratic"`, `"root"`, `"step"`, `"exponential"` or `"logarithmic"`.
     - `until`: a, the fraction of the steps after which all are in; `initial`: b, the fraction that is in at first.
     - `rounds`: T, for an order of clients; `train` puts in its own.
+
+    **Returns:** a method for `train`, or a solver of `Clients` for `minimize`.
 
     **Raises:** `InputError` for an unknown name, a number out of range, or an order of clients who are all sampled.
 

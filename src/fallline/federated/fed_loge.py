@@ -139,7 +139,7 @@ def sparse_classifier(
 ) -> Float[Array, "features classes"]:
     """Sparse weights for a fixed head: its columns have equal norms, and the widest angles between them.
 
-    From a random simplex, whose cosines are all −1/(C − 1), the share `sparsity` of the entries is set to 0. Then
+    From a random simplex, whose cosines are all −1/(C − 1), the fraction `sparsity` of the entries is set to 0. Then
     `steps` steps of Adam on the others minimize Σ_c (‖m_c‖ − `norm`)² − mean_c (angle from m_c to the nearest column).
 
     **Raises:** `InputError` for fewer features than classes, and where fewer than two weights a class would be left.
@@ -185,6 +185,8 @@ def fed_loge(
     - `aligned_norm`: γ_g, the norm of each class in the common head at the end.
     - `head_rate`: a factor on the gradients of the two heads that learn. Take γ²/10.
     - `step_size`, `options`: as for `fed_avg`.
+
+    **Returns:** a method for `train`, or a solver of `Clients` for `minimize`.
 
     **Raises:** `InputError` for a number out of range; and when a run begins, for a model whose last layer has no bias,
     one output only, or fewer inputs than outputs.

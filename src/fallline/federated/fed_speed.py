@@ -126,6 +126,8 @@ def fed_speed(
     - `server`: over which clients h_i is averaged, `"all"` or `"sampled"`.
     - `options`: as for `fed_avg`.
 
+    **Returns:** a method for `train`, or a solver of `Clients` for `minimize`.
+
     **Raises:** `InputError` for a number out of range, such as a step size of λ or more.
 
     **Example:** Linear regression over four clients.

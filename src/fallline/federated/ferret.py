@@ -194,6 +194,8 @@ def ferret(
     - `redrawn`: False keeps the first round's directions, so that the model stays in their span.
     - `step_size`, `options`: as for `fed_avg`.
 
+    **Returns:** a method for `train`, or a solver of `Clients` for `minimize`.
+
     **Raises:** `InputError` for a number out of range; and when a run begins, for fewer directions than blocks.
 
     **Example:** Linear regression over four clients, each of which sends 20 random projections of its update.

@@ -16,8 +16,8 @@ For each layer, with the matrix W (inputs × outputs), the server keeps an ortho
 Source: Y. F. Bakman, D. N. Yaldiz, Y. H. Ezzeldin and S. Avestimehr, *Federated Orthogonal Training: Mitigating Global
 Catastrophic Forgetting in Continual Federated Learning*, ICLR 2024 (arXiv 2309.01289).
 
-Guarantee: a layer's outputs stay exactly the same for inputs in the span of O, which has about the share ε of the old
-inputs' energy. The server needs only sums over the clients.
+Guarantee: a layer's outputs stay exactly the same for inputs in the span of O, which has about the fraction ε of the
+old inputs' energy. The server needs only sums over the clients.
 
 Departures: a bias is protected too, as the weight of an input that is always 1. ρ is a ratio of energies, where the
 authors' code has norms, and nothing is added to O where it explains enough already. Arrays that belong to no dense or
@@ -168,6 +168,8 @@ def fot(
       each task that is done. By default the inputs' mean is protected, and 0.95 of their variance.
     - `sketch_size`: s, the columns of Ω and the most directions that a task adds; by default a layer's inputs.
     - `step_size`, `options`: as for `fed_avg`. All tasks are trained in the variables of the first.
+
+    **Returns:** a method for `train`, or a solver of `Clients` for `minimize`.
 
     **Raises:** `InputError` for a number out of range; and when a run begins, for a model without layers, or with other
     ones than in `after`.

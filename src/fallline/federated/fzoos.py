@@ -189,6 +189,8 @@ def fzoos(
     The step size is 0.01 by default, and `scale` 1. If neither they nor bounds are given, `train` takes them in
     variables that it measures from 4 d + 2 values for d parameters. As many and 16 test the result.
 
+    **Returns:** a method for `train`, or a solver of `Clients` for `minimize`.
+
     **Raises:** `InputError` for a number out of range.
 
     **Example:** Linear regression over four clients, from values of their losses alone.

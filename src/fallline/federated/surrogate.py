@@ -2,7 +2,7 @@
 
 The kernel is k(x, y) = exp(−‖x − y‖²/2ℓ²). The process is fitted to the differences of the values from the one at the
 nearest query. So the constant of the function does not matter, and kernel entries that all lie near 1 keep their digits
-in 32 bits.
+in float32.
 """
 
 from __future__ import annotations

@@ -81,7 +81,7 @@ def train(
     - `options`: `stop`, `record`, `every` (10 by default), `callback`, `checkpoint`, `progress`, as for `minimize`.
 
     **Returns:** a `Trained`; print it. A server leaves out a client whose data or replies are not finite, and a warning
-    names it. Without a server such data are refused, and such a reply ends the run as diverged.
+    names it. Without a server such data are rejected, and such a reply ends the run as diverged.
 
     **Raises:** `InputError` before anything is compiled, for example for a client without examples.
     """

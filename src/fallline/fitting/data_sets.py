@@ -97,7 +97,7 @@ class Reader:
 
 
 def _wide(argument: str, value: Any) -> Any:
-    """Numbers in 64 bits; a masked array stays one."""
+    """Numbers in float64; a masked array stays one."""
     if value is None:
         return None
     array = value if np.ma.isMaskedArray(value) else np.asarray(numbers(argument, value, "numbers"))

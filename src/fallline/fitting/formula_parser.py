@@ -94,7 +94,7 @@ class _Parser:
         return left
 
     def implied(self, after: str) -> str:
-        """`*` where the next factor follows without a sign, as in `2x`; refused where that has two readings."""
+        """`*` where the next factor follows without a sign, as in `2x`; rejected where that has two readings."""
         token, before = self.next, self.tokens[self.at - 1]
         if token.kind in ("number", "exponent", "end") or (token.kind == "sign" and token.text not in "([{√"):
             return ""

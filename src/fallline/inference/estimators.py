@@ -77,5 +77,5 @@ class ConfidenceRegressor(RegressorMixin, BaseEstimator):
 
 
 def _is_plain(a: Any, ndim: int) -> bool:
-    """Whether there is nothing to convert or refuse. Scikit-learn takes as long to find that out as a small fit."""
+    """Whether there is nothing to convert or reject. Scikit-learn takes as long to find that out as a small fit."""
     return type(a) is np.ndarray and (a.dtype, a.ndim) == (np.float64, ndim) and bool(a.size and np.isfinite(a).all())

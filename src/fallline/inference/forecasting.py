@@ -345,7 +345,7 @@ def _bootstrap(
 
 
 def _explosion(fit: Regression, lags: Any, steps: int) -> list[str]:
-    """Say so if the fitted model explodes, and refuse steps beyond its horizon."""
+    """Say so if the fitted model explodes, and reject steps beyond its horizon."""
     polynomial = np.zeros(lags[-1] + 1)
     polynomial[0], polynomial[lags] = 1, -fit.beta[1 : 1 + len(lags)]
     growth = np.abs(np.roots(polynomial)).max()

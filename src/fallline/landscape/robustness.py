@@ -1,8 +1,8 @@
 """The accuracy of a classifier under adversarial attacks, and the most robust of several classifiers.
 
 An example counts as robust if the model has it right, and still after every attack within the radius. Attacks can miss
-a way, so these shares are upper bounds; `fallline.inference.adversarial_risk` has lower ones. Steepest ascent is blind
-where the scores are constant, such as those of a tree or rounded ones: the report says of how many examples.
+a way, so these fractions are upper bounds; `fallline.inference.adversarial_risk` has lower ones. Steepest ascent is
+blind where the scores are constant, such as those of a tree or rounded ones: the report says of how many examples.
 
 Source: S. Bubeck, Y. T. Lee, E. Price and I. Razenshteyn, *Adversarial Examples from Computational Constraints*, ICML
 2019 (arXiv 1805.10204): the choice from a finite class by its robust error on few examples.

@@ -49,7 +49,8 @@ def watched(label: str, steps: int) -> Generator[Callable[[int, str], bool]]:
 def in_chunks(label: str, steps: int, size: int, advance: Callable[[int], tuple[bool, str]]) -> bool:
     """Run a compiled loop `size` steps at a time, with progress in between. Returns whether Ctrl-C ended it.
 
-    `advance(limit)` goes on to that step, and returns whether the loop has ended by itself, and words for the progress.
+    `advance(limit)` continues to that step, and returns whether the loop has ended by itself, and words for the
+    progress.
     """
     with watched(label, steps) as report:
         for limit in range(size, steps + size, size):

@@ -41,7 +41,7 @@ class Drawn(NamedTuple):
 
 
 class FixedGraph(eqx.Module):
-    """The same graph in every state: one of `NAMES`, or a matrix G. One with a cycle is refused with `InputError`."""
+    """The same graph in every state: one of `NAMES`, or a matrix G. One with a cycle is rejected with `InputError`."""
 
     edges: tuple[tuple[bool, ...], ...] = eqx.field(static=True)
     order: tuple[int, ...] = eqx.field(static=True)
@@ -98,6 +98,6 @@ class LearntGraph(eqx.Module):
 
 
 def density(adjacency: Array) -> Array:
-    """The number of edges as a share of those of a complete graph without cycles."""
+    """The number of edges as a fraction of those of a complete graph without cycles."""
     agents = adjacency.shape[-1]
     return jnp.sum(adjacency, axis=(-2, -1)) / (agents * (agents - 1) / 2)

@@ -1,6 +1,6 @@
 """Give a photograph the colors of another one, by optimal transport between their palettes.
 
-The colors of each photograph are collected in cells of a grid, each with its mean color and its share of the pixels.
+The colors of each photograph are collected in cells of a grid, each with its mean color and its fraction of the pixels.
 With the potentials v of the other palette's colors
 
     f(v) = Σᵢ aᵢ log Σⱼ exp(vⱼ − η|xᵢ − yⱼ|²) − Σⱼ bⱼ vⱼ,    ∂f/∂v = (colors that arrive) − b

@@ -2,8 +2,9 @@
 
     f(x) = mean over t of (yₜ − x₀ − Σₖ xₖ yₜ₋ₖ)²
 
-for the standardized series: the share of its variance that its past leaves open. The minimum is known in closed form,
-and the run starts there. The intervals are those of `inference.forecast` around that minimum, wherever a run ends.
+for the standardized series: the fraction of its variance that its past leaves open. The minimum is known in closed
+form, and the run starts there. The intervals are those of `inference.forecast` around that minimum, wherever a run
+ends.
 """
 
 from __future__ import annotations

@@ -82,7 +82,7 @@ class Unmixing(Problem):
 
     @property
     def prices(self) -> Mapping[str, float]:
-        """The common prices; a call of `shares` counts as one."""
+        """The common cost weights; a call of `shares` counts as one."""
         return {**COST, "shares": 1.0}
 
 

@@ -32,7 +32,7 @@ _POINTS = 1000  # of a curve
 def live_page(folder: str | Path) -> Callable[[Mapping[str, float]], None]:
     """A `log` for `Monitor`, which writes `index.html` into a folder at each measurement.
 
-    The numbers are kept in `monitor.jsonl`, one measurement a line. After a restart the page goes on with them.
+    The numbers are kept in `monitor.jsonl`, one measurement a line. After a restart the page continues with them.
 
     **Raises:** `InputError` for a folder that cannot be written.
     """

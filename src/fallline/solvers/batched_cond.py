@@ -64,7 +64,7 @@ def rarely(is_needed: Bool[Array, ""], costly: Callable[..., _Result], usual: _R
 def step_where(is_needed: Bool[Array, ""], step: Callable[..., _Result], state: _Result, *parts: Any) -> _Result:
     """`step(*parts, state)` where it is needed, and the state elsewhere. `parts` may be problems and solvers.
 
-    A loop under `vmap` goes on with all members until the last is done. With this, a member pays for its own steps.
+    A loop under `vmap` continues with all members until the last is done. With this, a member pays for its own steps.
     """
     data, static = Static.split(parts)
 

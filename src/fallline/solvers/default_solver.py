@@ -88,7 +88,7 @@ class DefaultSolver:
         )
 
     def finish(self, run: Run) -> Solved:
-        """The certified end of a run, which goes on if it was cut short."""
+        """The certified end of a run, which continues if it was cut short."""
         if run.status.ending is Ending.STEP_LIMIT and run.steps < self.steps:
             run = self.run(run.x, self.steps - run.steps).after(run)
         return self._certified(run)
@@ -247,7 +247,7 @@ class DefaultSolver:
         return Certificate(Verdict.INCONCLUSIVE, reason, x, run.value, norm, np.nan, 1e-6, len(run.x))
 
     def _certified(self, run: Run) -> Solved:
-        """The run with its certificate. From a saddle it goes on, and from beside a point that is flat or sloped."""
+        """The run with its certificate. From a saddle it continues, and from beside a point that is flat or sloped."""
         found = Solved(run)
         for escapes in range(_MOST_ESCAPES + 1):
             if run.status.ending not in (Ending.CONVERGED, Ending.STEP_LIMIT):

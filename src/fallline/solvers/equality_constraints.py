@@ -1,8 +1,8 @@
 """The default solver for equations alone: the exact augmented Lagrangian, and the interior point where that fails.
 
 The first is Newton's method with a line search, whose steps are cheap. But it ends at saddles as well as at minima,
-cannot go on where equations depend on each other, and is slow where the curvature along them is negative. So it gets a
-few steps to reach a minimum. If it does not, the interior-point method begins again at the start.
+cannot continue where equations depend on each other, and is slow where the curvature along them is negative. So it gets
+a few steps to reach a minimum. If it does not, the interior-point method begins again at the start.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class EquationsState(State):
 
 
 class Equations(Solver):
-    """See the module's docstring. Unless it `falls_back` itself, a failure ends the run, and the caller goes on: then
+    """See the module's docstring. Unless it `falls_back` itself, a failure ends the run, and the caller continues: then
     the second method is compiled only where it is needed.
     """
 

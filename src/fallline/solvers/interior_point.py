@@ -90,7 +90,7 @@ class Step(NamedTuple):
 
 class InteriorPointState(State):
     """`here`: the derivatives at the point and its slacks. `weights`: of the violations, measured at the start
-    and again where the run would end. `renewals`: how often it then went on.
+    and again where the run would end. `renewals`: how often it then continued.
     """
 
     here: Point

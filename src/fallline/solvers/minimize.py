@@ -194,7 +194,7 @@ def _on_host(leaf: Any) -> Any:
 
 
 def _holds_float32(checkpoint: Checkpoint | str | Path | None) -> bool:
-    """Whether a run was saved in 32 bits, in which it must then go on."""
+    """Whether a run was saved in float32, in which it must then continue."""
     if checkpoint is not None:
         with contextlib.suppress(CheckpointError, InputError):
             saved = jax.tree.leaves(read_checkpoint(checkpoint).x)

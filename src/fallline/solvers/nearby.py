@@ -1,4 +1,4 @@
-"""Whether a point is as good as those around it, from values alone and in any units.
+"""Whether a point is as good as those around it, from function values and in any units.
 
 Along each direction of a basis, a step is sought at which the function rises by about the tolerance. The differences at
 those steps give a quadratic model, whose minimum is tried and whose axes are the next basis. So a narrow valley is

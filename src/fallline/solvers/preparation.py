@@ -87,7 +87,7 @@ class Statement:
 def hosted(statement: Statement, *, widens: bool = True) -> Generator[HostProblem]:
     """The problem for the time of a `with` block, in which JAX has 64 bits if it `widens` and the start has them.
 
-    A function that works only in 32 bits, or would compute something else in 64, stays in 32.
+    A function that works only in float32, or would compute something else in 64, stays in 32.
     """
     with full_precision():
         if widens and not jax.config.read("jax_enable_x64") and inputs.is_float64(statement.x0):

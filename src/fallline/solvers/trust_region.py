@@ -15,7 +15,7 @@ For a sum of squares the step is bent by its second-order correction where that 
 
 `trust_step` has the step, which `minimize` drives from the host (`host_trust_region`). This is its compiled form, for
 `jit`, `vmap`, sweeps and checkpoints. With more than 200 coordinates it minimizes the model by conjugate gradients, and
-D is 1. They do not notice saddles where the gradient is small: there Lanczos' method looks for a way out.
+D is 1. They do not notice saddles where the gradient is small: there Lanczos' method looks for negative curvature.
 
 Source: J. J. Moré and D. C. Sorensen, *Computing a Trust Region Step*, SIAM J. Sci. Stat. Comput. 4 (1983); J. J. Moré,
 *The Levenberg–Marquardt Algorithm: Implementation and Theory*, 1978, for the scaling; M. K. Transtrum and J. P. Sethna,

@@ -84,7 +84,7 @@ _ROUND = 1e-3  # how far from 1 the length of a point on the sphere may be
 
 
 class Frame(eqx.Module):
-    """How a network F becomes a map, of points that are centered and scaled to a spread of 1.
+    """How a network F becomes a map, of points that are centered and scaled to a standard deviation of 1.
 
     | `form`         | T(x)                                             |
     |----------------|--------------------------------------------------|

@@ -49,7 +49,7 @@ def _tasks(scale: Scale, seeds: int) -> Built:
 def _accuracy(
     points: Float[Array, "tasks classes each d"], center: Array, shots: int, kind: str, smoothness: float
 ) -> Array:
-    """The share of the unlabeled points of each task that get their class."""
+    """The fraction of the unlabeled points of each task that get their class."""
     truth = jnp.repeat(jnp.arange(CLASSES), shots + QUERIES)
     hidden = jnp.tile(jnp.arange(shots + QUERIES) >= shots, CLASSES)
     given = jnp.where(hidden, -1, truth)

@@ -18,7 +18,7 @@ def centered_split(train: int) -> tuple[tuple[Any, Any], tuple[Any, Any]]:
 
 
 def accuracy(models: dict[str, Any], test: tuple[Any, Any]) -> float:
-    """The share of right labels of one network, or its mean over stacked ones."""
+    """The fraction of right labels of one network, or its mean over stacked ones."""
     w, b, v, c = (np.asarray(models[name]) for name in "wbvc")
     scores = np.tanh(test[0] @ w + b[..., None, :]) @ v + c[..., None, :]
     return float(np.mean(scores.argmax(-1) == test[1]))

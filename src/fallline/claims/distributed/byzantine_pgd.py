@@ -331,7 +331,7 @@ def _cells(seed: int) -> tuple[Attacked, float]:
     gap = float(values[0] - values[1])
 
     def left(x: Any) -> float:
-        """The share of the gap between the second component and the first that is left."""
+        """The fraction of the gap between the second component and the first that is left."""
         x = np.asarray(x)
         total = 1 + (x @ x - 2) * float(values @ x**2)
         return (total - (1 - float(values[0]))) / gap

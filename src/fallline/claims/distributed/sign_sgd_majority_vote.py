@@ -72,7 +72,7 @@ def _held_out(scale: Scale, seeds: int) -> Built:
     counts = {"inverted": (4,), "random": ()} if scale is Scale.SMOKE else {"inverted": (0, 4, 5), "random": (4,)}
 
     def accuracy(x: Mapping[str, Any]) -> float:
-        """The share of the held-out digits that a network gets right."""
+        """The fraction of the held-out digits that a network gets right."""
         w = {name: np.asarray(a, np.float64) for name, a in x.items()}
         hidden = np.tanh(pixels[:360] @ w["w"] + w["b"])
         return float(np.mean(np.argmax(hidden @ w["v"] + w["c"], axis=1) == labels[:360]))

@@ -49,7 +49,7 @@ def losses(model: DenseNetwork, batch: Any) -> Array:
 
 @jax.jit
 def accuracy(model: DenseNetwork, batch: Any, weights: Any = None) -> Array:
-    """The share of the rows that get their label."""
+    """The fraction of the rows that get their label."""
     return jnp.average(jnp.argmax(model(batch[0]), axis=1) == batch[1], weights=weights)
 
 

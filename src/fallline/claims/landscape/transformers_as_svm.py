@@ -134,7 +134,7 @@ def _dimensions(scale: Scale, seeds: int) -> Built:
 
 
 def _all_best(track: Track, dims: Any, count: int) -> Measured:
-    """The share of data sets in which each sample's most attended token is the one with the best score."""
+    """The fraction of data sets in which each sample's most attended token is the one with the best score."""
     shares = {}
     for k, d in enumerate(track(dims, "dimensions")):
         sets = data(count, d, seed=k)

@@ -39,7 +39,7 @@ def _machine(image: Any, truth: Any, labels: Any, side: int) -> float:
 
 
 def _right(found: Any, truth: Any, labels: Any) -> float:
-    """The share of the other known pixels whose class is right."""
+    """The fraction of the other known pixels whose class is right."""
     tested = (truth > 0) & (labels == 0)
     return float(np.mean(found[tested] == truth[tested]))
 

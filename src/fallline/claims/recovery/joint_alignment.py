@@ -29,7 +29,7 @@ def _limit(n: int, m: int, share: float) -> float:
 
 
 def _draw_pairs(n: int, m: int, share: float, right: float, seed: int) -> tuple[Any, Any, Any, Any]:
-    """Labels, and for a share of the pairs differences that are right with this probability and else uniform."""
+    """Labels, and for a fraction of the pairs differences that are right with this probability and else uniform."""
     rng = np.random.default_rng(shifted((n, m, round(1000 * share), round(1e6 * right), seed)))
     x = rng.integers(m, size=n)
     i, j = np.triu_indices(n, 1)
@@ -40,7 +40,7 @@ def _draw_pairs(n: int, m: int, share: float, right: float, seed: int) -> tuple[
 
 
 def _mismatch(x: Int[np.ndarray, " n"], truth: Int[np.ndarray, " n"], m: int) -> float:
-    """The share of wrong labels, up to a common shift."""
+    """The fraction of wrong labels, up to a common shift."""
     return 1 - float(np.max(np.bincount((x - truth) % m, minlength=m))) / len(x)
 
 
@@ -166,7 +166,7 @@ def _grid(scale: Scale, seeds: int) -> Built:
 def _success(
     track: Track, cells: Sequence[tuple[int, float]], times: Sequence[float], seeds: int, counts_missing: bool
 ) -> Measured:
-    """The share of exact answers in each cell, at multiples of its limit."""
+    """The fraction of exact answers in each cell, at multiples of its limit."""
     rates: dict[str, list[float]] = {}
     for m, share in track(cells, "cells"):
         limit = _limit(ITEMS, m, share if counts_missing else 1)

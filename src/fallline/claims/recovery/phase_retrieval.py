@@ -87,7 +87,7 @@ def _runs(name: str, n: int, rows: int) -> Any:
 
 @functools.cache
 def _cell(name: str, n: int, m: int, trials: int) -> dict[str, float]:
-    """The share of the signals that are found, and the median error of the start."""
+    """The fraction of the signals that are found, and the median error of the start."""
     few = n >= 200 and m <= 3 * n  # where a run takes longer than another compilation
     run = _runs(name, n, 3 * n if few else 6 * n)
     begun, ended = run(jnp.int32(m), jax.random.split(jax.random.key(shifted(0)), trials))
@@ -95,7 +95,7 @@ def _cell(name: str, n: int, m: int, trials: int) -> dict[str, float]:
 
 
 def _rates(track: Track, n: int, ratios: tuple[float, ...], trials: int, share: float) -> Measured:
-    """What each method finds from this share of the measurements."""
+    """What each method finds from this fraction of the measurements."""
     cells: dict[str, list[Any]] = {name: [] for name in RUNS}
     for ratio in track(ratios, "measurements"):
         for name in RUNS:

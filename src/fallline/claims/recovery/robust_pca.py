@@ -56,7 +56,7 @@ RANK = 5
 
 
 def _generated(scale: Scale, seeds: int) -> Built:
-    """Matrices of rank 5, the same with errors, and α, a bound on the share of errors in a row or column."""
+    """Matrices of rank 5, the same with errors, and α, a bound on the fraction of errors in a row or column."""
     d = {Scale.SMOKE: 200, Scale.SMALL: 500, Scale.FULL: 1000}[scale]
     matrices, shares = [], []
     for seed in range(seeds):

@@ -77,7 +77,7 @@ def _least_squares(decay: float = 0.99) -> tuple[Loss, Solver]:
 
 
 def _with_outliers(scale: Scale, seeds: int) -> Built:
-    """Of each seed an operator, measurements by the share of their outliers, X* and the ranks to try."""
+    """Of each seed an operator, measurements by the fraction of their outliers, X* and the ranks to try."""
     runs, worst = [], 0.0
     for seed in range(seeds):
         rng, op, truth, clean, ranks = _measured(scale, seed, 900)

@@ -61,7 +61,7 @@ def least_squares(
     """`scipy.optimize.least_squares`, ending at a certified minimum.
 
     **Arguments:** those of SciPy's function. `method`, the tolerances, `x_scale`, `diff_step`, `tr_solver`,
-    `tr_options` and `workers` change nothing: scales and steps are measured, and the run goes on to full precision. A
+    `tr_options` and `workers` change nothing: scales and steps are measured, and the run continues to full precision. A
     start outside the bounds is moved to them.
 
     **Returns:** an `OptimizeResult` with a `certificate`. `status` is 1 at a minimum, 0 after `max_nfev` steps, −1

@@ -62,7 +62,7 @@ def minimize(
 
     **Arguments:** those of SciPy's function. The name of a `method` chooses only the form of the callback and the codes
     of `status`, except that a method without derivatives, such as Nelder-Mead, runs first. Of the options, `maxiter`,
-    `maxfev`, `maxfun`, `return_all` and `disp` count; tolerances do not, since the run goes on to full precision.
+    `maxfev`, `maxfun`, `return_all` and `disp` count; tolerances do not, since the run continues to full precision.
 
     **Returns:** an `OptimizeResult` with a `certificate`; `success` means that this finds no way down.
 
@@ -127,7 +127,7 @@ def method(
       stay within the bounds, replace missing derivatives. A start outside the bounds is moved to them.
     - `callback`: `callback(x)` or `callback(intermediate_result)`; the run ends where it raises `StopIteration`.
     - `maxiter`: the largest number of steps; `disp`: print how the run ended. `tol` and the options of SciPy's methods
-      are accepted; the run goes on to full precision.
+      are accepted; the run continues to full precision.
 
     **Returns:** an `OptimizeResult` with a `certificate`, which says what kind of point `x` is; it is None if the run
     broke off. `success` means that the certificate finds no way down. Else `status` is a `fallline.Ending`: how the run

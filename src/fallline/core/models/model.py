@@ -94,5 +94,5 @@ class Model(abc.ABC):
         """x + change."""
 
     def random_state_kept(self, loader: Any) -> contextlib.AbstractContextManager[Any]:
-        """A context for reading a loader, after which its shuffling goes on as if it had not been read."""
+        """A context for reading a loader, after which its shuffling continues as if it had not been read."""
         return contextlib.nullcontext()

@@ -69,7 +69,7 @@ def module_kept(module: Any, *, evaluation: bool = False) -> Generator[None]:
 def random_state_kept(
     seed: int | None = None, devices: Iterable[Any] = (), others: Iterable[Any] = ()
 ) -> Generator[None]:
-    """Afterwards the global generators of PyTorch, NumPy and Python go on as if nothing had been drawn.
+    """Afterwards the global generators of PyTorch, NumPy and Python continue as if nothing had been drawn.
 
     With a `seed` they all start from it. `devices` are the accelerators in use; `others`, further `torch.Generator`s.
     """

@@ -196,7 +196,7 @@ class Kinked(Problem):
         return gaps, jnp.zeros_like(order).at[order].set(order[first])
 
     def along(self, x: PyTree, change: Float[Array, " n"], shares: Float[Array, " k"]) -> Float[Array, " k"]:
-        """The objective after each share of a change of the flat point."""
+        """The objective after each fraction of a change of the flat point."""
         flat = trees.flatten(x)
         return jax.vmap(lambda share: self.value(trees.unflatten(flat + share * change, x)))(shares)
 

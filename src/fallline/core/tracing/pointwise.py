@@ -76,7 +76,7 @@ def same_arithmetic(one: Any, other: Any) -> bool:
 
 
 def needs_32_bits(jaxpr: Any) -> bool:
-    """Whether a program that was traced in 64 bits rounds to fewer, or draws random numbers, which differ in 64."""
+    """Whether a program that was traced in float64 rounds to fewer, or draws random numbers, which differ in 64."""
 
     def narrows(eqn: Any) -> bool:
         given, made = eqn.invars[0], str(eqn.outvars[0].aval.dtype)

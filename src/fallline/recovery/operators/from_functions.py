@@ -106,7 +106,7 @@ def _tried(name: str, function: Any, x: np.ndarray) -> np.ndarray:
 
 
 def _unwrapped(out: Any) -> np.ndarray:
-    """The array in what a function returns; ODL's elements refuse NumPy's conversion and have their own."""
+    """The array in what a function returns; ODL's elements reject NumPy's conversion and have their own."""
     return np.asarray(out.asarray() if hasattr(out, "asarray") else out)
 
 
