@@ -3,7 +3,7 @@
 All runs are vectorized into one compiled loop, so that a step of 64 runs costs little more than one of a
 single run. A run that has ended keeps its state while the others continue.
 
-The result of a run does not depend on the others, not even in its last bit. `minimize` agrees with it up to rounding, because
+The result of a run is bitwise independent of the others. `minimize` agrees with it up to rounding, because
 the compiler may fuse a product and a sum (FMA) in one program and not in the other. Without FMA
 (`XLA_FLAGS=--xla_cpu_max_isa=AVX`) the bits are equal too, on objectives without matrix products.
 """
