@@ -174,7 +174,8 @@ def claim_section(row, claim):
     seeds = f"{claim['seeds']} seed" + ("s" if claim["seeds"] != 1 else "")
     figure = f"{row.id}/{claim['name']}.svg"
     shown = f"![{claim['name']}]({figure})" if (METHODS / figure).exists() else ""
-    finding = f"What we found: {claim['finding']}" if claim["finding"] else ""
+    said = next(one.finding for one in claims_of(row) if one.name == claim["name"])
+    finding = f"What we found: {said}" if said else ""
     effects = "".join(f"- {findings.effect_in_words(effect)}\n" for effect in claim.get("effects", ()))
     return f"""
 ### {claim["name"]} ({row.role(claim["name"])}): {outcome(row, claim)}

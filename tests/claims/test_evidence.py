@@ -134,6 +134,15 @@ def test_only_code_counts(sources):
     assert hashes[0] == hashes[1] != hashes[2]
 
 
+def test_a_finding_does_not_count(sources):
+    text = 'A = dict(\n    name="a",\n)\n'
+    hashes = []
+    for version in (text, text.replace(",\n", ',\n    finding="It "\n    "fails.",\n'), text.replace('"a"', '"b"')):
+        sources("hashed_part", version)
+        hashes.append(source_hash("fallline.hashed_part"))
+    assert hashes[0] == hashes[1] != hashes[2]
+
+
 def test_sources_are_read_once_in_a_process(sources):
     for name, text in FILES.items():
         sources(name, text)

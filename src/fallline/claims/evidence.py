@@ -154,7 +154,7 @@ def _hash(sources: dict[str, str]) -> str:
 
 @functools.cache
 def _read(name: str) -> tuple[str, tuple[str, ...]]:
-    """What a module does, without its comments and docstrings, and the modules of fallline that it imports."""
+    """What a module does, without comments, docstrings and findings, and the modules of fallline that it imports."""
     spec = importlib.util.find_spec(name)
     assert spec is not None and spec.origin is not None
     source = Path(spec.origin).read_text("utf-8")
@@ -165,6 +165,9 @@ def _read(name: str) -> tuple[str, tuple[str, ...]]:
             said = first[0].value
             if isinstance(said, ast.Constant) and isinstance(said.value, str):
                 lines[said.lineno - 1 : said.end_lineno] = [""] * ((said.end_lineno or 0) - said.lineno + 1)
+        # A claim's `finding` comments on its evidence, so it is written after the measurement.
+        if isinstance(node, ast.keyword) and lines[node.lineno - 1].lstrip().startswith("finding="):
+            lines[node.lineno - 1 : node.end_lineno] = [""] * ((node.end_lineno or 0) - node.lineno + 1)
     package = name if spec.submodule_search_locations else name.rpartition(".")[0]
     code = [line for line in lines if line.strip() and not line.lstrip().startswith("#")]
     return "\n".join(code), tuple(_imports(tree, package))
