@@ -1,8 +1,8 @@
 """How time and memory grow with the size of a problem, for the benchmarks named after it.
 
-Time is that of the processor, the least of several runs, with compilation apart. Memory is what a run takes beyond the
-data and whatever was there before it, at its peak. The exponents are the slopes of log time and log memory against
-log n, by least squares.
+Times are CPU times: of the first call at each size, which compiles, and the least of several later calls. Memory is the
+peak of a later call beyond the data and whatever was there before it. The exponents are the slopes of log time and log
+memory of the later calls against log n, by least squares.
 """
 
 from __future__ import annotations
@@ -20,13 +20,14 @@ import jax
 import numpy as np
 
 import fallline as fl
+from benchmarks.recording import record
 from benchmarks.timing import report
 
 __all__ = ["Error", "Run", "grow"]
 
 Run = Callable[[], Any]
 Error = Callable[[Any], float]  # of what the run returns
-ROUNDS, PATIENCE = 3, 2.0  # runs of each size, and the seconds after which one more is not begun
+ROUNDS, PATIENCE = 3, 1.0  # runs of each size, and the seconds after which one more is not begun
 
 # M_ARENA_MAX: all threads share one heap. Their own heaps keep freed memory, which would serve later runs unseen.
 ctypes.CDLL(None).mallopt(-8, 1)
@@ -40,7 +41,7 @@ def resident(field: str) -> int:
 
 
 def measured(run: Run) -> tuple[Any, float, int]:
-    """What a run returns, its seconds of the processor, and the bytes that it takes."""
+    """What a run returns, its CPU seconds, and the bytes that it takes."""
     gc.collect()
     ctypes.CDLL(None).malloc_trim(0)  # so that freed memory does not serve this run unseen
     Path("/proc/self/clear_refs").write_text("5")  # the peak begins anew
@@ -60,10 +61,10 @@ def grow(families: Mapping[str, tuple[Callable[[int], tuple[Run, Error | None]],
     """
     rows: dict[str, Any] = {}
     for name, (make, sizes) in families.items():
-        seconds, memory, steps = [], [], []
+        first, seconds, memory, steps = [], [], [], []
         for n in sizes:
             run, error = make(n)
-            jax.block_until_ready(run())  # compiles
+            first.append(measured(run)[1])
             runs = [measured(run)]
             while len(runs) < ROUNDS and sum(spent for _, spent, _ in runs) < PATIENCE:
                 runs.append(measured(run))
@@ -76,14 +77,18 @@ def grow(families: Mapping[str, tuple[Callable[[int], tuple[Run, Error | None]],
         rows[name] = {
             "problem": getattr(make, "func", make).__doc__,
             "sizes n": ", ".join(map(str, sizes)),
-            "ms": ", ".join(f"{1e3 * spent:.0f}" for spent in seconds),
+            "first call, s": ", ".join(f"{spent:.1f}" for spent in first),
+            "later calls, ms": ", ".join(f"{1e3 * spent:.0f}" for spent in seconds),
             "time exponent": round(slope(sizes, seconds), 1),
             "MB": ", ".join(f"{taken / 1e6:.1f}" for taken in memory),
             "memory exponent": round(slope(sizes, memory), 1),
             "iterations": ", ".join(map(str, steps)),
         }
         print(name, file=sys.stderr, flush=True)
-    if not any(row["iterations"] for row in rows.values()):
-        for row in rows.values():
-            del row["iterations"]
-    report("method", rows)
+        record("method", shown(rows))  # an interrupted run keeps its finished rows
+    report("method", shown(rows))
+
+
+def shown(rows: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
+    """The rows without their empty cells."""
+    return {name: {column: cell for column, cell in row.items() if cell != ""} for name, row in rows.items()}

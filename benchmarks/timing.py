@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import collections
+import importlib.metadata
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +26,7 @@ def interleaved(
     """Median seconds of each run over `rounds` rounds, after `warm` rounds that do not count.
 
     `pick=min` takes the least instead: for runs of milliseconds, on cores that others use too. There
-    `clock=time.process_time`, the time of the processor, is fair to runs in one thread.
+    `clock=time.process_time`, CPU time, is fair to runs in one thread.
     """
     seconds: dict[str, list[float]] = {name: [] for name in runs}
     for i in range(warm + rounds):
@@ -35,6 +36,32 @@ def interleaved(
             if i >= warm:
                 seconds[name].append(clock() - began)
     return {name: pick(times) for name, times in seconds.items()}
+
+
+def first_and_later(
+    runs: dict[str, Callable[[], Any]],
+    rounds: int = 3,
+    quality: Callable[[Any], dict[str, Any]] = lambda answer: {},
+    once: Collection[str] = (),
+) -> dict[str, dict[str, Any]]:
+    """A row for each run: the CPU seconds of its first call, the least of `rounds` later calls, and `quality(answer)`.
+
+    The runs must not have been called before, and must wait for their answers. Those in `once` are not repeated.
+    """
+    rows, answers = {}, {}
+    for name, run in runs.items():
+        began = time.process_time()
+        answers[name] = run()
+        rows[name] = {"first call, s": time.process_time() - began}
+    repeated = {name: run for name, run in runs.items() if name not in once}
+    for name, seconds in interleaved(repeated, rounds, 0, min, time.process_time).items():
+        rows[name]["later calls, s"] = seconds
+    return {name: row | quality(answers[name]) for name, row in rows.items()}
+
+
+def versioned(distribution: str) -> str:
+    """The name of an installed package with its version."""
+    return f"{distribution} {importlib.metadata.version(distribution)}"
 
 
 def report(title: str, rows: dict[str, Any], limit: str = "") -> None:

@@ -6,14 +6,13 @@ multiplier; beside it, from 1 each time.
 
 from __future__ import annotations
 
-import importlib.util
-import time
 from typing import Any
 from unittest import mock
 
 import numpy as np
+from pcst_fast import pcst_fast
 
-from benchmarks.timing import interleaved, report
+from benchmarks.timing import first_and_later, report, versioned
 from fallline.constrained import graph_sto_iht
 from fallline.constrained.steiner import Graph, GraphProjection
 
@@ -41,15 +40,13 @@ def forests(remember: bool) -> tuple[float, list[np.ndarray]]:
 
 def main() -> None:
     (warm, prizes), (cold, _) = forests(True), forests(False)
-    report("forests for a projection", {"from the last multiplier": warm, "from 1": cold}, "half as many")
+    report("profile: forests for a projection", {"from the last multiplier": warm, "from 1": cold}, "half as many")
     graph, some = Graph(EDGES, 256), prizes[:: len(prizes) // 200]
-    runs = {"fallline, ms": lambda: [graph.forest(p, 1, "gw") for p in some]}
-    if importlib.util.find_spec("pcst_fast"):
-        from pcst_fast import pcst_fast
-
-        runs["pcst_fast, ms"] = lambda: [pcst_fast(EDGES, p, np.ones(len(EDGES)), -1, 1, "gw", 0) for p in some]
-    times = interleaved(runs, rounds=5, warm=1, pick=min, clock=time.process_time)
-    report("one forest", {name: 1e3 * seconds / len(some) for name, seconds in times.items()}, "within 10 times")
+    runs = {
+        "fallline": lambda: [graph.forest(p, 1, "gw") for p in some],
+        versioned("pcst_fast"): lambda: [pcst_fast(EDGES, p, np.ones(len(EDGES)), -1, 1, "gw", 0) for p in some],
+    }
+    report(f"{len(some)} Steiner forests on a grid of 256 nodes", first_and_later(runs, 5), "within 10 times")
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
-"""A round of 1,000 clients with 10 steps each on a network 64–32–10, beside other simulators and beside its floor.
+"""A round of 1,000 clients with 10 steps each on a network 64–32–10, against other simulators and against its floor.
 
     taskset -c 0 python -m benchmarks.federated.federated [peers] [floors] [memory] [flower]
 
-Times are those of the processor. Peers that are not installed are left out: fedjax, torch, pfl, flwr[simulation].
+Times are CPU times. Peers that are not installed are left out: fedjax, torch, pfl, flwr[simulation].
 """
 
 import importlib.util
@@ -17,7 +17,7 @@ import numpy as np
 import optax
 from sklearn.datasets import load_digits
 
-from benchmarks.timing import interleaved, report
+from benchmarks.timing import first_and_later, interleaved, report, versioned
 from fallline import federated as ff
 from fallline.core.solver import with_array_numbers
 
@@ -41,11 +41,13 @@ def loss(x, batch):
 
 def ours(method, clients=EQUAL):
     problem, method = ff.Clients(loss, clients, BATCH), with_array_numbers(method, np.float32)
-    state = eqx.filter_jit(method.init)(problem, START, key=KEY)
+    state = None
     step = eqx.filter_jit(lambda fixed, state: fixed[0].step(fixed[1], state, key=fixed[2]), donate="all-except-first")
 
     def run():
         nonlocal state
+        if state is None:  # the first call includes the initialization
+            state = eqx.filter_jit(method.init)(problem, START, key=KEY)
         state = jax.block_until_ready(step((method, problem, KEY), state))
 
     return run
@@ -126,12 +128,13 @@ def with_pfl():
 
 
 def peers():
-    runs = {"ours": ours(ff.fed_avg(RATE)), "unequal, sampled, SCAFFOLD": ours(ff.scaffold(sampled=CLIENTS), UNEQUAL)}
-    others = {"fedjax": with_fedjax, "torch": with_torch, "pfl": with_pfl}
-    others = {name: make() for name, make in others.items() if importlib.util.find_spec(name)}
-    seconds = interleaved(runs | others, 2, 1, min, time.process_time)
-    ratios = {f"{peer} / {own}": seconds[peer] / seconds[own] for peer in others for own in runs}
-    report("seconds for a round", seconds | ratios, "5 times fedjax, 20 times torch")
+    runs = {
+        "fed_avg": ours(ff.fed_avg(RATE)),
+        "scaffold, sampled from 2,000 clients of unequal sizes": ours(ff.scaffold(sampled=CLIENTS), UNEQUAL),
+    }
+    others = {"fedjax": ("", with_fedjax), "torch": ("a loop in ", with_torch), "pfl": ("", with_pfl)}
+    runs |= {how + versioned(name): make() for name, (how, make) in others.items() if importlib.util.find_spec(name)}
+    report("a round of 1,000 clients", first_and_later(runs, 2), "5 times fedjax, 20 times torch")
 
 
 def floors():
@@ -140,8 +143,8 @@ def floors():
         f"{n} gradients": floor(n) for n in (10, 20)
     }
     seconds = interleaved(runs, 7, 1, min, time.process_time)
-    ratios = {f"{name} / floor": seconds[name] / seconds[f"{n} gradients"] for name, (_, n) in methods.items()}
-    report("a round over its gradients", seconds | ratios, "1.2")
+    ratios = {name: seconds[name] / seconds[f"{n} gradients"] for name, (_, n) in methods.items()}
+    report("time of a round over that of its gradients alone", ratios, "1.2")
 
 
 def memory():
@@ -150,8 +153,8 @@ def memory():
         problem = ff.Clients(lambda x, rows: jnp.sum(jnp.tanh(rows @ x), axis=1), [PIXELS[:4]] * count, 4)
         state = eqx.filter_eval_shape(method.init, problem, jnp.zeros((64, 15_625)), key=KEY)
         program = jax.jit(lambda problem, state: method.step(problem, state, key=KEY)).lower(problem, state).compile()
-        found[f"{count} clients"] = program.memory_analysis().temp_size_in_bytes / 1e6
-    report("MB that a round holds besides data and state, for 1M parameters", found, "flat")
+        found[f"{count:,} clients"] = program.memory_analysis().temp_size_in_bytes / 1e6
+    report("MB that a round holds besides data and state, for a million parameters", found, "flat")
 
 
 def flower(count=100):

@@ -1,9 +1,9 @@
-"""Networks beside their peers: singular values, pruning, attacks and bounds.
+"""Singular values, matching of units and certified bounds, compared with other libraries.
 
     python -m benchmarks.networks.networks [--torch ENV/bin/python] [--conv-sv FOLDER]
 
-PyTorch, `torchattacks`, `auto_LiRPA` and `rebasin` run in an environment of their own; `conv-sv` is the
-authors' repository. Times are those of the processor, the least of several, with one thread.
+PyTorch, `auto_LiRPA` and `rebasin` run in an environment of their own; `conv-sv` is the
+authors' repository. Times are CPU times, the least of several, with one thread.
 """
 
 from __future__ import annotations
@@ -48,29 +48,25 @@ def permutations() -> list[np.ndarray]:
     return [draw.permutation(size) for size in SIZES[1:-1]]
 
 
-def peer(name: str) -> Callable[[], Any]:
-    """What runs in PyTorch's environment."""
+def torch_model() -> Any:
+    """The network of `LAYERS` in PyTorch."""
     import torch
-    from torch.nn.utils import prune
 
-    torch.set_num_threads(1)
-    if name == "prune":
-        arrays = [torch.randn(1000, 5000) for _ in range(2)]
-
-        def run() -> None:
-            layers = [torch.nn.Module() for _ in arrays]
-            for layer, array in zip(layers, arrays, strict=True):
-                layer.weight = torch.nn.Parameter(array)
-            prune.global_unstructured([(a, "weight") for a in layers], prune.L1Unstructured, amount=0.9)
-
-        return run
     model = torch.nn.Sequential(
         *(part for a, b in zip(SIZES, SIZES[1:], strict=False) for part in (torch.nn.Linear(a, b), torch.nn.ReLU()))
     )[:-1]
     with torch.no_grad():
         for layer, (weights, bias) in zip(model[::2], LAYERS, strict=True):
             layer.weight[:], layer.bias[:] = torch.tensor(weights), torch.tensor(bias)
-    rows, labels = torch.tensor(ROWS), torch.tensor(LABELS)
+    return model
+
+
+def peer(name: str) -> Callable[[], Any]:
+    """What runs in PyTorch's environment."""
+    import torch
+
+    torch.set_num_threads(1)
+    model, rows = torch_model(), torch.tensor(ROWS)
     if name == "permutation":
         import copy
 
@@ -92,11 +88,6 @@ def peer(name: str) -> Callable[[], Any]:
         right = [torch.isclose(match()[i].bias, model[i].bias).float().mean() for i in (0, 2)]
         print(f"rebasin: same biases after matching {[round(float(r), 2) for r in right]}", file=sys.stderr)
         return match
-    if name == "attack":
-        import torchattacks
-
-        attack = torchattacks.PGD(model, eps=0.05, alpha=0.005, steps=40)
-        return lambda: attack(rows, labels)
     from auto_LiRPA import BoundedModule, BoundedTensor
     from auto_LiRPA.perturbations import PerturbationLpNorm
 
@@ -121,8 +112,7 @@ def main() -> None:
     import jax.numpy as jnp
 
     from fallline.landscape import match_units
-    from fallline.networks import conv_singular_values, lipschitz_bound, prune
-    from fallline.parts.attack import worst_inputs
+    from fallline.networks import conv_singular_values, lipschitz_bound
     from fallline.parts.dense import dense_network
     from fallline.parts.linear_bounds import linear_bounds
 
@@ -141,27 +131,6 @@ def main() -> None:
     layer = eqx.tree_at(lambda a: a.weight, layer, jnp.asarray(KERNEL.transpose(3, 2, 0, 1) * 2.04 / norm, jnp.float32))
     reshaped = np.linalg.norm(np.asarray(layer.weight).reshape(64, -1), 2)
     print(f"the norm of the layer {float(lipschitz_bound(layer, (32, 32))):.3g}, of its reshaped kernel {reshaped:.3g}")
-
-    weights = [jnp.asarray(DRAW.standard_normal((1000, 5000), np.float32)) for _ in range(2)]
-    runs = {"ours": lambda: jax.block_until_ready(prune(weights, 0.9).model)}
-    compare("90% of 10 million weights pruned", runs, peers("prune"), 5)
-
-    network, labels = dense_network(LAYERS), jnp.asarray(LABELS)
-
-    def loss(x: Any) -> Any:
-        scores = network(x)
-        return jax.nn.logsumexp(scores, axis=1) - jnp.take_along_axis(scores, labels[:, None], axis=1)[:, 0]
-
-    @jax.jit
-    def gradients(x: Any) -> Any:
-        slope = jax.grad(lambda x: jnp.sum(loss(x)))
-        return jax.lax.fori_loop(0, 40, lambda _, x: x + 1e-9 * slope(x), x)
-
-    runs = {
-        "ours": lambda: jax.block_until_ready(worst_inputs(loss, ROWS, 0.05)),
-        "40 gradients": lambda: jax.block_until_ready(gradients(ROWS)),
-    }
-    compare("40 steps of attack on 500 rows", runs, peers("attack"), 7)
 
     hidden, first = [], ROWS
     for weights, bias in LAYERS[:-1]:
@@ -183,6 +152,7 @@ def main() -> None:
     print(f"ours: living units matched to themselves {np.round(right, 2)}")
     compare("units of 200 + 200 matched", {"ours": match}, peers("permutation"), 3)
 
+    network = dense_network(LAYERS)
     bounds = jax.jit(jax.vmap(lambda x: linear_bounds(network, x, 0.02)))
     low, high = bounds(ROWS)
     print(f"ours: mean width {float(jnp.mean(high - low)):.6g}")

@@ -1,8 +1,8 @@
-"""Policies: speed beside stable-baselines3, the schedules, growth, and teams in Aloha and SMAX.
+"""Policies: the schedules, scaling, and cooperative agents in Aloha and SMAX.
 
-    taskset -c 1 python -m benchmarks.policy.policy peer | schedules | growth | aloha | smax
+    taskset -c 1 python -m benchmarks.policy.policy [schedules] [growth] [aloha] [smax]
 
-`peer` needs `stable-baselines3`. Times are those of the processor.
+Times are CPU times.
 """
 
 import functools
@@ -17,7 +17,6 @@ from benchmarks.timing import interleaved, report
 from fallline import policy
 
 least = functools.partial(interleaved, rounds=3, warm=1, pick=min, clock=time.process_time)
-GOAL = 195  # of 200 steps of CartPole
 
 
 def rounded(numbers):
@@ -27,41 +26,6 @@ def rounded(numbers):
 def cart_pole():
     problem = policy.PolicyProblem(policy.as_environment("CartPole-v1", 200))
     return problem, policy.Policy(problem.environment)
-
-
-def peer():
-    """Steps of the environment a second while training, and the steps until 32 episodes have a mean of 195."""
-    import torch
-    from stable_baselines3 import PPO
-    from stable_baselines3.common.env_util import make_vec_env
-    from stable_baselines3.common.evaluation import evaluate_policy
-
-    torch.set_num_threads(1)
-    (problem, linear), solver, counts = cart_pole(), policy.policy_gradient(0.2), {}
-    wide = policy.Policy(problem.environment, (64, 64))
-    made = functools.partial(make_vec_env, "CartPole-v1", env_kwargs={"max_episode_steps": 200})
-    model = PPO("MlpPolicy", made(1), seed=0)
-    seeds = functools.partial(
-        fl.sweep, problem, linear, solver, range(16), record=("total_reward", "calls.environment_step")
-    )
-    budget = {"steps": 1000, "every": 100}
-    runs = {
-        "stable-baselines3 PPO, 64 × 64": lambda: model.learn(2048).num_timesteps,
-        "N-PG-IGT, 64 × 64": lambda: fl.minimize(problem, wide, solver, key=0, **budget).calls.environment_step,
-        "N-PG-IGT, linear": lambda: fl.minimize(problem, linear, solver, key=0, **budget).calls.environment_step,
-        "N-PG-IGT, linear, 16 seeds": lambda: seeds(**budget).calls.environment_step.sum(),
-    }
-    seconds = least({name: lambda name=name: counts.update({name: int(runs[name]())}) for name in runs})
-    report("CartPole: steps a second", {name: counts[name] / seconds[name] for name in runs}, "100 times the peer")
-
-    history, theirs = seeds(steps=1000, every=10).history, []
-    ours = np.where(history["total_reward"] >= GOAL, history["calls.environment_step"], np.inf).min(axis=1)
-    for seed in range(3):
-        model, judge = PPO("MlpPolicy", made(1), seed=seed), made(32, seed=100)
-        while evaluate_policy(model, judge, 32, deterministic=False)[0] < GOAL and model.num_timesteps < 40_000:
-            model.learn(2048, reset_num_timesteps=False)
-        theirs.append(model.num_timesteps)
-    report("CartPole: steps until 195", {"N-PG-IGT, linear": sorted(ours.tolist()), "PPO (at most 40,960)": theirs})
 
 
 def schedules():
@@ -131,4 +95,6 @@ def smax():
 
 
 if __name__ == "__main__":
-    {run.__name__: run for run in (peer, schedules, growth, aloha, smax)}[sys.argv[1]]()
+    parts = {run.__name__: run for run in (schedules, growth, aloha, smax)}
+    for part in sys.argv[1:] or parts:
+        parts[part]()

@@ -29,7 +29,7 @@ TRAINING = 40  # steps
 
 
 def gaussian(n: int) -> tuple[Run, Error]:
-    """Complex Gaussian rows, m = 6n, truncated amplitude flow."""
+    """6n complex Gaussian measurements of n numbers, truncated amplitude flow."""
     op = fr.gaussian_measurements(jax.random.key(1), 6 * n, n, jnp.complex128)
     signal = jax.random.normal(jax.random.key(2), (n,), jnp.complex128)
     y = jnp.abs(op.mv(signal)) ** 2
@@ -122,14 +122,14 @@ def interpolation(d: int) -> tuple[Run, Error]:
 
 
 def unrolled(n: int) -> tuple[Run, None]:
-    """A Neumann network for signals of n numbers from n/4 measurements, with 500 examples."""
+    """40 training steps for signals of n numbers from n/4 measurements, with 500 examples."""
     draw = np.random.default_rng(0)
     matrix, signals = draw.standard_normal((n // 4, n)), draw.standard_normal((500, 20)) @ draw.standard_normal((20, n))
     return partial(fr.neumann_networks, matrix, signals @ matrix.T, signals, steps=TRAINING), None
 
 
 def prior(n: int) -> tuple[Run, None]:
-    """A dense learned proximal network for signals of n numbers, with 500 examples."""
+    """40 training steps of a dense network for signals of n numbers, with 500 examples."""
     draw = np.random.default_rng(0)
     samples = draw.standard_normal((500, 20)) @ draw.standard_normal((20, n))
     return partial(fr.learned_proximal_networks, samples, steps=TRAINING), None
@@ -156,20 +156,20 @@ def directions(side: int) -> tuple[Run, None]:
 
 
 FAMILIES: dict[str, tuple[Callable[[int], tuple[Run, Error | None]], list[int]]] = {
-    "Gaussian phase retrieval, complex, m = 6n": (gaussian, [125, 250, 500, 1000]),
-    "coded diffraction, side of the image": (diffraction, [64, 128, 256, 512]),
-    "structured sensing, rank 4": (sensing, [64, 128, 256, 512]),
-    "completion, 100 entries a row": (completion, [500, 1000, 2000, 4000]),
-    "robust PCA, rank 5": (outliers, [100, 200, 400, 800]),
-    "blind deconvolution, side of the image": (blurred, [32, 64, 128]),
-    "demixing of two sources": (mixed, [50, 100, 200]),
-    "phase synchronization": (phases, [250, 500, 1000, 2000]),
-    "joint alignment, 10 labels": (labels, [100, 200, 400, 800]),
-    "implicit bias, coefficients": (interpolation, [500, 1000, 2000]),
-    "Neumann networks, size of the signal": (unrolled, [64, 256, 1024]),
-    "learned proximal networks, size of the signal": (prior, [64, 256, 1024]),
-    "convotron, size of the inputs": (patches, [200, 800, 3200]),
-    "deep conjugate directions, side of the grid": (directions, [32, 64, 128]),
+    "phase_retrieval, Gaussian": (gaussian, [250, 500]),
+    "phase_retrieval, coded diffraction": (diffraction, [64, 128]),
+    "matrix_sensing": (sensing, [128, 256]),
+    "matrix_completion": (completion, [1000, 2000]),
+    "robust_pca": (outliers, [200, 400]),
+    "blind_deconvolution": (blurred, [32, 64]),
+    "nonconvex_demixing": (mixed, [50, 100]),
+    "phase_synchronization": (phases, [500, 1000]),
+    "joint_alignment": (labels, [200, 400]),
+    "implicit_bias": (interpolation, [500, 1000]),
+    "neumann_networks": (unrolled, [64, 256]),
+    "learned_proximal_networks": (prior, [64, 256]),
+    "convotron": (patches, [200, 800]),
+    "deep_conjugate_direction": (directions, [32, 64]),
 }
 
 if __name__ == "__main__":

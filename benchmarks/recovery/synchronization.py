@@ -1,9 +1,9 @@
-"""Phase synchronization against pymanopt, joint alignment against dense eigenvectors, and how both grow.
+"""Phase synchronization against pymanopt, and joint alignment against dense eigenvectors.
 
-Synchronization: 500 phases with noise 0.25 √n on every pair, in double precision and with one BLAS thread. Both sides
+Synchronization: 500 phases with noise 0.25 √n on every pair, in float64 and with one BLAS thread. Both sides
 begin at the projected leading eigenvector and end at the same objective to 1e-12: pymanopt with conjugate gradients on
-`ComplexCircle`, as it comes, whose tolerance is halved until it does, before the clock runs. Beside it the whole call,
-with the checks of the matrix, a start of its own and the proof, which pymanopt does not give.
+`ComplexCircle`, as it comes, whose tolerance is halved until it does, before the clock runs. The whole call also
+checks the matrix, finds its own initial point and certifies the optimum, which pymanopt does not.
 
 Alignment: 200 items with 10 labels at 1.5 times the information limit. The dense side makes L, 2000 × 2000, and its
 eigenvectors, which is only the start of the method.
@@ -11,9 +11,7 @@ eigenvectors, which is only the start of the method.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 import jax
@@ -21,7 +19,7 @@ import jax.numpy as jnp
 import numpy as np
 from threadpoolctl import threadpool_limits
 
-from benchmarks.timing import interleaved, profile, report
+from benchmarks.timing import first_and_later, profile, report, versioned
 from fallline.recovery import joint_alignment, phase_synchronization, projected_power, unit_entries
 from fallline.recovery.synchronization.pairs import Rows
 
@@ -75,6 +73,7 @@ def synchronization() -> None:
     def value(x: Any) -> float:
         return float(np.real(np.vdot(x, matrix @ np.asarray(x))))
 
+    whole = first_and_later({"phase_synchronization": lambda: np.asarray(phase_synchronization(matrix).x)}, 15)
     best = value(phase_synchronization(matrix).x)
 
     def arrives(run: Callable[[float], Any]) -> float:
@@ -85,21 +84,14 @@ def synchronization() -> None:
         return tolerance
 
     runs: dict[str, Callable[[float], Any]] = {
-        "the loop": lambda tolerance: projected_power(product, unit_entries, x0, tolerance=tolerance).x[:, 0]
+        "its loop alone, projected_power": lambda t: projected_power(product, unit_entries, x0, tolerance=t).x[:, 0],
+        versioned("pymanopt"): pymanopt_run(matrix, start),
     }
-    try:
-        runs["pymanopt"] = pymanopt_run(matrix, start)
-    except ImportError:
-        print("pymanopt is not installed")
     found = {name: arrives(run) for name, run in runs.items()}
     timed = {name: lambda name=name: jax.block_until_ready(runs[name](found[name])) for name in runs}
-    seconds = interleaved({**timed, "whole call": lambda: phase_synchronization(matrix)}, rounds=31, pick=min)
-    rows: dict[str, Any] = {f"{name}, ms": 1e3 * spent for name, spent in seconds.items()}
-    if "pymanopt" in seconds:
-        rows["pymanopt over the loop"] = seconds["pymanopt"] / seconds["the loop"]
-        rows["pymanopt over the whole call"] = seconds["pymanopt"] / seconds["whole call"]
-    report("synchronization of 500 phases", rows, "pymanopt over the loop at least 4")
-    profile("the loop", timed["the loop"], 4)
+    jax.clear_caches()  # the search for the tolerance has compiled the loop
+    report("synchronization of 500 phases", whole | first_and_later(timed, 15), "the loop 4 times faster than pymanopt")
+    profile("the loop", next(iter(timed.values())), 4)
 
 
 def dense_start(i: np.ndarray, j: np.ndarray, y: np.ndarray, n: int, m: int) -> np.ndarray:
@@ -111,34 +103,14 @@ def dense_start(i: np.ndarray, j: np.ndarray, y: np.ndarray, n: int, m: int) -> 
 
 def alignment() -> None:
     pairs = differences(200, 10)
-    ours = interleaved({"fallline": lambda: joint_alignment(*pairs, 10)}, rounds=15)["fallline"]
-    dense = interleaved({"dense": lambda: dense_start(*pairs, 200, 10)}, rounds=1, warm=0)["dense"]
-    report("alignment of 200 items, 10 labels", {"fallline, s": ours, "dense eigenvectors, s": dense}, "at most 0.5 s")
-
-
-def growth() -> None:
-    families: dict[str, tuple[list[int], Callable[[int], Callable[[], Any]]]] = {
-        "synchronization": ([250, 500, 1000, 2000], lambda n: partial(phase_synchronization, phases(n))),
-        "alignment, 10 labels": ([100, 200, 400, 800], lambda n: partial(joint_alignment, *differences(n, 10), 10)),
+    runs = {
+        "joint_alignment": lambda: np.asarray(joint_alignment(*pairs, 10).x),
+        "its initialization alone, by NumPy's dense eigh": lambda: dense_start(*pairs, 200, 10),
     }
-    for name, (sizes, make) in families.items():
-        seconds = []
-        for n in sizes:
-            run = make(n)
-            run()  # compiles
-            spent = []
-            for _ in range(3):
-                began = time.perf_counter()
-                run()
-                spent.append(time.perf_counter() - began)
-            seconds.append(min(spent))
-        rows = {f"n = {n}, ms": 1e3 * spent for n, spent in zip(sizes, seconds, strict=True)}
-        rows["exponent of the time"] = float(np.polyfit(np.log(sizes), np.log(seconds), 1)[0])
-        report(f"growth: {name}", rows, "reported")
+    report("alignment of 200 items, 10 labels", first_and_later(runs, 1), "at most 0.5 s")
 
 
 if __name__ == "__main__":
     with jax.enable_x64(True), threadpool_limits(1):
         synchronization()
         alignment()
-        growth()

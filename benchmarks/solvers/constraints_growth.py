@@ -1,4 +1,4 @@
-"""How time and memory grow with the size: constraints, two levels, values alone, streams.
+"""How time and memory grow with the size: constrained, bilevel, derivative-free and online methods.
 
 What runs for a fixed number of steps says so; the others run until they have converged. What is measured, `growth.py`
 says. Names of methods may be given as arguments.
@@ -23,7 +23,7 @@ from fallline import bilevel, blackbox, constrained, online  # noqa: E402
 from fallline.bilevel.polyhedra import HalfSpace  # noqa: E402
 
 Made = tuple[Run, Error | None]
-ROWS = 200  # of the data of two levels
+ROWS = 200  # of the bilevel problems
 
 
 def steps(problem, x0, solver, count: int) -> Run:
@@ -67,7 +67,7 @@ def augmented(n: int) -> Made:
 
 
 def default(n: int) -> Made:
-    """The same with bounds, by the default solver, certificate included."""
+    """n bounded variables, n/4 equality constraints, to convergence and with the certificate."""
     start = np.linspace(0.5, 1, n)
     return partial(fl.minimize, _hills, start, lower=0.0, constraints=_circles, progress=False), _on_circles
 
@@ -85,7 +85,7 @@ def on_a_grid(side: int) -> Made:
     return run, lambda found: float(np.linalg.norm(found.x - x) / np.linalg.norm(x))
 
 
-# ---- two levels --------------------------------------------------------------------------------------------------
+# ---- bilevel -----------------------------------------------------------------------------------------------------
 
 
 def _data(n: int):
@@ -125,7 +125,7 @@ def blocks(m: int) -> Made:
     return steps(problem, (np.zeros(50), np.zeros((m, 50))), bilevel.multi_block_bilevel(blocks=10), 20), None
 
 
-# ---- values alone, and streams -----------------------------------------------------------------------------------
+# ---- derivative-free and online ----------------------------------------------------------------------------------
 
 
 def _bowl(x):
@@ -150,7 +150,7 @@ def stream(n: int) -> Made:
 
 SIZES = [1000, 4000, 16_000]
 FAMILIES: dict[str, tuple[Callable[[int], Made], list[int]]] = {
-    "model_function_cg": (robust, [100, 200, 400]),
+    "model_function_cg": (robust, [50, 100, 200]),
     "exact_augmented_lagrangian": (augmented, [200, 400, 800]),
     "default solver": (default, [200, 400, 800]),
     "graph_sto_iht": (on_a_grid, [12, 24, 36]),

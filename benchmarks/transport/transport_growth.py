@@ -32,7 +32,7 @@ def entropic(n: int) -> Made:
 
 
 def sparse(n: int) -> Made:
-    """The same points, with 10 partners for each: 20 steps, and the plan refitted."""
+    """n points to n points, with 10 partners for each: 20 steps, and the plan refitted."""
     return partial(transport.sparsity_constrained_ot, *_clouds(n), 10, steps=20), None
 
 
