@@ -174,6 +174,26 @@ def test_em_finds_the_slope_of_calendar_years(x32):
     draw, years = np.random.default_rng(0), np.arange(1990.0, 2010)
     y = 0.4 * (years - 2000) + draw.normal(size=(30, 1)) + draw.normal(size=(30, 20))
     tasks = [(years[:, None], own) for own in y]
-    prior = niw_meta(lambda x, task: (task[0][:, 0] * x[0] + x[1] - task[1]) ** 2 / 2, np.zeros(2), tasks, steps=300)
+    with pytest.warns(UserWarning, match="center the features"):
+        prior = niw_meta(
+            lambda x, task: (task[0][:, 0] * x[0] + x[1] - task[1]) ** 2 / 2, np.zeros(2), tasks, steps=300
+        )
     assert prior.success
     np.testing.assert_allclose(prior.x, np.polyfit(years, y.mean(axis=0), 1), rtol=5e-3)
+
+
+@pytest.mark.slow
+def test_years_are_named_as_a_reason_to_doubt_the_spread():
+    rng = np.random.default_rng(0)
+    years = rng.integers(1990, 2025, (40, 12)).astype(float)
+    y = rng.normal(100, 2, (40, 1)) + rng.normal(2, 0.5, (40, 1)) * (years - 2007) + rng.normal(size=years.shape)
+
+    def prior(origin):
+        tasks = list(zip(years - origin, y, strict=True))
+        return niw_meta(lambda w, task: (w[0] * task[0] + w[1] - task[1]) ** 2 / 2, np.zeros(2), tasks)
+
+    with pytest.warns(UserWarning) as said:
+        raw = prior(0)
+    assert "center the features" in raw.warnings[-1] and "center the features" in str(said[-1].message)
+    centered = prior(2007)
+    assert not centered.warnings and centered.spread == pytest.approx([0.5, 2], rel=0.3)

@@ -1,5 +1,7 @@
 """The verdict on the end of a run with a given solver."""
 
+import jax
+import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
@@ -87,3 +89,17 @@ def test_the_floor_of_a_bent_valley_is_not_least(size, steepness):
     for first, expected in (-0.5, False), (0.0, False), (0.5, False), (1.0, True):
         x = first ** (2.0 ** np.arange(size))
         assert Nearby(valley, x, valley(x), 0.03 * valley(x)).is_least() is expected
+
+
+@pytest.mark.slow
+def test_a_plateau_is_no_success():
+    """From this initial point the sigmoid is 1 in all years, so that the fit is the mean."""
+    years = np.arange(1990.0, 2025.0)
+    y = 80 / (1 + np.exp(-0.3 * (years - 2008)))
+    found = fl.minimize(
+        lambda p: jnp.mean((p[0] * jax.nn.sigmoid(p[1] * (years - p[2])) - y) ** 2),
+        np.ones(3, np.float32),
+        fl.optimizer(fl.descent.diffgrad),
+    )
+    assert found.value == pytest.approx(y.var(), rel=1e-3)
+    assert not found.success and "plateau" in found.warnings[0]

@@ -69,6 +69,7 @@ __all__ = ["LearntPrior", "TaskPosterior", "niw_meta"]
 
 _MOST_DENSE = 2000  # parameters, where each task has a matrix
 _FEW, _CONVEX = 30, 500  # parameters up to which the curvature is exact by default: for any loss, and for a convex one
+_POOLED, _COUPLED = 32, 0.95  # the tasks whose Hessian is read, and the correlation in it that is worth a warning
 _AT_REST = 1e-2  # the change of the prior in a step of EM that leaves it usable
 
 # ---- a new task ------------------------------------------------------------------------------------
@@ -253,16 +254,18 @@ def niw_meta(
       samples a task from a key of `jax.random`.
     - `curvature`: `"sgld"`, or `langevin(…)` with other settings than those for small networks; or `"exact"` for the
       Hessian of a smooth loss, which is Laplace's approximation unless the loss is quadratic. By default it is exact
-      for up to 30 parameters, and up to 500 if the loss is convex. In float32, features may lie up to about 1,000
-      standard deviations from 0, as calendar years do.
+      for up to 30 parameters, and up to 500 if the loss is convex.
     - `form`: of a task's covariance, `"diagonal"` or `"full"`. By default it is full for exact curvature only.
     - `spread`, `batch_size`: for gradient steps, the first standard deviation of the prior and the tasks of a step.
     - `solver`: by default `optimizer(optax.adam, learning_rate=1e-3)`. For exact curvature and a list of tasks the
-      default is EM on all tasks. It works in any units, and has converged when a step changes the prior by less than
+      default is EM on all tasks. It works at any scale, and has converged when a step changes the prior by less than
       10⁻⁴ of its standard deviation. A standard deviation whose best value is 0 shrinks until the step limit, which
       gives a warning.
     - `steps`: the step limit; `key`: of `jax.random`, or a seed.
     - `options`: `stop`, `record`, `every`, `callback`, `checkpoint`, `progress`, as for `minimize`.
+
+    The prior takes the parameters as independent. So center features such as calendar years: with exact curvature, a
+    warning says when that is needed.
 
     **Returns:** a `LearntPrior`; print it. A run that diverges warns, and holds the last finite prior.
 
@@ -319,9 +322,32 @@ def niw_meta(
         return prior
     causes = causes_in(tasks, lambda tasks: [as_task("tasks", task) for task in tasks], trees.real_dtype(x))
     of_units = () if prior.success else (f"{cause}: standardize the columns" for cause in causes.of_units)
-    for doubt in (doubts := (*causes.lasting, *of_units)):
+    coupled = _coupled(trace, tasks, prior.gaussian.mean) if is_exact else ()
+    for doubt in (doubts := (*causes.lasting, *of_units, *coupled)):
         warn(f"tasks: {doubt}")
     return dataclasses.replace(prior, _doubts=doubts)
+
+
+def _coupled(trace: Callable[[PyTree], Traced], tasks: Sequence[PyTree], mean: Array) -> tuple[str, ...]:
+    """A warning if the first tasks hardly tell two parameters apart, which the prior takes as independent."""
+    if len(mean) < 2:
+        return ()
+    rows = jax.tree.map(lambda *parts: np.concatenate(parts), *(as_task("tasks", task) for task in tasks[:_POOLED]))
+    hessian = _hessian(trace(rows), rows, mean)
+    with np.errstate(all="ignore"):
+        sizes = np.sqrt(np.diag(hessian))
+        correlations = np.nan_to_num(np.abs(np.triu(hessian / np.outer(sizes, sizes), 1)), posinf=0)
+    if correlations.max() < _COUPLED:
+        return ()
+    i, j = np.unravel_index(np.argmax(correlations), correlations.shape)
+    return (
+        f"parameters {i} and {j} have nearly the same effect, as slope and intercept have for a feature far from its "
+        "origin; the prior takes them as independent, so its standard deviations can be far off: center the features",
+    )
+
+
+def _hessian(losses: Traced, task: PyTree, at: Array) -> np.ndarray:
+    return np.asarray(jax.jit(jax.hessian(summed(losses, task)))(at), float)
 
 
 def _is_convex(losses: Traced, task: PyTree, mean: Array) -> bool:
@@ -329,7 +355,7 @@ def _is_convex(losses: Traced, task: PyTree, mean: Array) -> bool:
     if is_traced((task, mean)):
         return False
     near = mean + 0.1 * jax.random.normal(jax.random.key(0), mean.shape, mean.dtype)
-    hessian = np.asarray(jax.jit(jax.hessian(summed(losses, task)))(near), float)
+    hessian = _hessian(losses, task, near)
     if not np.isfinite(hessian).all():
         return False
     least, *_, most = np.linalg.eigvalsh(hessian)

@@ -21,11 +21,14 @@ _ROUND = 0.2  # the least curvature of a basis in which no valley hides, as a sh
 
 
 class Nearby:
-    """A search around `x` that ends when it gains more than `tolerance`."""
+    """A search around `x` that ends when it gains more than `tolerance`.
+
+    `is_flat` says whether it has met a direction along which the function does not rise.
+    """
 
     def __init__(self, function: Callable[[np.ndarray], float], x: np.ndarray, value: float, tolerance: float):
         self._function, self._x, self._value, self._tolerance = function, x, value, tolerance
-        self._least, self._level = 0.0, tolerance
+        self._least, self._level, self.is_flat = 0.0, tolerance, False
 
     def is_least(self, most: float = 0.0) -> bool:
         """Whether nothing was gained, in a basis that leaves no direction out.
@@ -43,6 +46,7 @@ class Nearby:
             for _ in range(_ROUNDS):
                 sized = [self._sized(step) for step in basis if not self._has_gained]
                 rising = [found for found in sized if found is not None]
+                self.is_flat |= len(rising) < len(sized) and not self._has_gained
                 if self._has_gained or not rising:
                     return not self._has_gained
                 basis, ahead, behind = (np.array(part) for part in zip(*rising, strict=True))

@@ -32,6 +32,7 @@ _GAIN, _APART = 0.03, 0.1  # shares of the value: what the search may gain, and 
 _RISES, _FALLS, _TINY = 10, 0.25, 1e-4  # what may be gained: in late rises, late falls, or in a value that is at rest
 NO_DERIVATIVE = (NotImplementedError, TypeError, ValueError)  # what JAX raises for a callback or a custom rule
 _ADVICE = "the solver works in these units: standardize the columns"
+_PLATEAU = "the objective is flat along a direction: a plateau, or redundant variables; try another initial point"
 _ROUNDINGS = 16  # a gain or a step of so many roundings counts as none
 _CONDITION = 100  # roundings: the least eigenvalue of a Hessian with a unit diagonal that can be trusted
 
@@ -95,6 +96,9 @@ def _searched(found: Solution, problem: Any, x0: PyTree) -> Solution:
         is_final = tolerance > 0 and abs(value - final) <= _APART * abs(value) and search.is_least(most)
     except (*NO_DERIVATIVE, FalllineError, jax.errors.JaxRuntimeError):  # a function may fail where no step has been
         return found
+    # A set, or the limit of a bilevel problem such as a penalty of 0, makes a flat side at a true minimum.
+    if is_final and search.is_flat and not hasattr(problem, "reduced") and "project" not in problem.oracles:
+        return dataclasses.replace(found, warnings=(*found.warnings, _PLATEAU))
     return dataclasses.replace(found, is_final=is_final)
 
 

@@ -47,7 +47,7 @@ def test_plug_and_play_beats_the_wiener_filter_on_a_photograph(x32):
     task = deblurring(128)
     examples, (y, original) = task.training[1], (images[:1] for images in task.test)
     denoiser = learned_proximal_networks(examples, 3 * NOISE, steps=100)
-    found = plug_and_play(task.op, y[0], denoiser, strength=1 / 9 / task.op.gain, steps=30).x
+    found = plug_and_play(task.op, y[0], denoiser, steps=30).x
     wiener = StationaryWiener(examples, task.training[0], NOISE**2, task.op)
     assert denoiser.success and psnr(found[None], original) > psnr(wiener(y), original) + 0.2
 

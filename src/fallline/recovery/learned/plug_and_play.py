@@ -49,10 +49,12 @@ from ...parts.scaling import unscaled
 from ..operators import Dense, Operator, as_operator, on_host
 from ..result import Recovered, judged
 from ..trivial import BesideMean, beside_mean
+from .learned_proximal_networks import LearnedProximal
 
 __all__ = ["plug_and_play"]
 
 METHODS = ("admm", "pgd", "red")
+_STRENGTH, _ESTIMATES = 0.1, 2  # the least default, and how often the noise is estimated
 _LANCZOS = 30  # steps for the norm of A
 _SAFETY = 0.95  # of the largest step size, since that norm is found from below
 _WORSE = 1e4  # times the value at 0 a run has diverged
@@ -164,7 +166,7 @@ def plug_and_play(
     denoiser: Callable[[Any], Any],
     method: str = "admm",
     *,
-    strength: float = 0.1,
+    strength: float | None = None,
     tolerance: float = 1e-4,
     noise: float = 0.1,
     steps: int = 200,
@@ -177,7 +179,8 @@ def plug_and_play(
       median filter.
     - `method`: `"admm"`, `"pgd"` or `"red"`; see the module.
     - `strength`: ρ, for all but `"pgd"`: the variance of the measurements' noise, divided by g and by that of the noise
-      that the denoiser removes.
+      that the denoiser removes. With a `LearnedProximal`, the default estimates that from the residual, in four more
+      runs, and is at least 0.1. With other denoisers, whose noise is unknown, it is 0.1: tune it as a penalty weight.
     - `tolerance`: the run ends where the steps still to come are about this times ‖x‖ in all, judging by how fast they
       shrink; `steps`: the step limit.
     - `noise`: the largest relative misfit, ‖Ax − y‖ / ‖y‖, with which a run counts as converged; see `recover`.
@@ -193,6 +196,8 @@ def plug_and_play(
     if not np.any(y):
         raise InputError("y", "all zeros", "data of a signal other than 0")
     check_choice("method", method, METHODS)
+    is_measured = strength is None and isinstance(denoiser, LearnedProximal) and method != "pgd"
+    strength = _STRENGTH if strength is None else strength
     for name, number in {"strength": strength, "tolerance": tolerance, "noise": noise}.items():
         check_positive(name, number)
     gain = op.gain
@@ -201,12 +206,34 @@ def plug_and_play(
     problem = Measured(op, jnp.asarray(y), gain)
     start = jnp.real(op.adjoint(problem.y)) / gain
     solver = PlugAndPlay(_traceable(denoiser, start), strength, tolerance, method)
+    if is_measured and not is_traced((problem, solver)):
+        solver = _with_measured_strength(problem, start, solver, steps)
     found = judged(problem, loop.run(problem, start, solver, steps=steps), noise)
     if is_traced(found.status) or found.success or not isinstance(op, Dense) or op.is_complex:
         return found
     advice = "so that the denoiser outweighs the data in some directions; lower `strength`, or rescale the columns"
     doubts = (f"op: {cause}, {advice}" for cause in unscaled(op.rows, origin_matters=True))
     return dataclasses.replace(found, warnings=(*found.warnings, *doubts))
+
+
+def _with_measured_strength(problem: Measured, start: Array, solver: Any, steps: int) -> PlugAndPlay:
+    """The solver with ρ from the noise's variance: the sum of squared residuals over their degrees of freedom.
+
+    These are counted by how far the fit follows a random change of the measurements.
+    """
+    removed = float(problem.gain) * float(np.mean(np.square(solver.denoiser.noise)))
+    signs = np.random.default_rng(0).choice([-1.0, 1.0], problem.y.shape)
+    size = 0.1 * removed**0.5
+    changed = dataclasses.replace(problem, y=(problem.y + size * signs).astype(problem.y.dtype))
+    for _ in range(_ESTIMATES):
+        runs = (loop.run(one, start, solver, steps=steps, progress=False) for one in (problem, changed))
+        fit, other = (np.asarray(problem.op.mv(run.x)) for run in runs)
+        freedom = signs.size - np.vdot(signs, other - fit).real / size
+        strength = float(np.sum(np.abs(fit - np.asarray(problem.y)) ** 2) / max(freedom, 1) / removed)
+        if not _STRENGTH < strength < np.inf:
+            break
+        solver = dataclasses.replace(solver, strength=strength)
+    return solver
 
 
 def _traceable(denoiser: Any, signal: Array) -> Any:
