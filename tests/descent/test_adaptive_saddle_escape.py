@@ -350,7 +350,7 @@ def test_it_leaves_a_saddle_as_a_solver(x64):
 
 def test_with_its_defaults_it_moves_after_the_burn_in(x32):
     """After 461 gradients of a quadratic, by steps of the learning rate in the gradient's direction."""
-    solver = fl.optimizer(adaptive_saddle_escape)
+    solver = fl.optimizer(optax.chain(adaptive_saddle_escape()))  # in a chain, `minimize` measures nothing for it
     run = fl.minimize(lambda x: 50 * jnp.sum(x**2), np.array([3.0, 4.0]), solver, steps=471)
     assert str(run.status) == "step limit at step 471"
     assert np.flatnonzero(np.diff(run.history["value"]))[0] == 461

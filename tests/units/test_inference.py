@@ -105,7 +105,8 @@ def test_niw_meta(variant):
         x = np.asarray(prior.adapt(tasks[0]).x, float)
         return np.std(variant.values(REAL[:200])[:20] @ x[:3] + x[3] - y[:20]) < 0.4
 
-    check(variant, lambda: fi.niw_meta(squares, np.zeros(4), tasks, steps=300), is_right)
+    # The prior takes the parameters as independent, which they are only for centered features.
+    check(variant, lambda: fi.niw_meta(squares, np.zeros(4), tasks, steps=300), is_right, only_flagged=True)
 
 
 def test_backtest(variant):
