@@ -37,7 +37,8 @@ reconstruction; they clip with C₂, and their ε assumes that the same client i
 single examples count as `local_gradient`s, one for as many rows as a batch has.
 
 Use it for tens of thousands of noisy examples and a small model, and try `restart=1` first: in our experiment DIFF2
-usually halved the squared gradient norm, but was less steady, and its loss was no lower.
+lowered the squared gradient norm by a sixth to a third, and its loss was no lower. Keep `difference_clip` above the
+curvature of single examples: clipped differences drift away from the gradient between restarts.
 """
 
 from __future__ import annotations

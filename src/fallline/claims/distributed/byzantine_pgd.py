@@ -376,6 +376,8 @@ COMPONENT = Claim(
     differs="the radius of the setting without Byzantine workers, 0.02, in place of 1.0",
     judge=_explained,
     draw=_draw,
+    finding="It holds on the first data. The fresh data miss the experiment's hypothesis that the gradient at the "
+    "saddle is small, so nothing was measured on them.",
 )
 
 CLAIMS = (MEDIAN, TRIMMED, FILTERING, PLAIN_MEAN, USUAL, COMPONENT)

@@ -119,12 +119,16 @@ ALL_ROWS = _against_dp_gd(
     name="beats-dp-gd",
     statement="On 20,190 rows at ε = 1, DIFF2 comes nearer to a stationary point than private gradient descent.",
     build=functools.partial(_insurance, 20190),
+    finding="DIFF2's squared gradient norm is 0.67 of DP-GD's on the first seeds. On fresh ones it is 0.84, with an "
+    "interval that includes 1. The gain is small beside the variation between seeds, and the losses are equal.",
 )
 
 FEW_ROWS = _against_dp_gd(
     name="few-rows",
     statement="It does so on 4,000 of these rows too.",
     build=functools.partial(_insurance, 4000),
+    finding="With 4,000 rows there is no gain: the squared gradient norms do not differ clearly, and DIFF2's training "
+    "loss is higher by 0.004.",
 )
 
 CLAIMS = (ALL_ROWS, FEW_ROWS)

@@ -189,6 +189,8 @@ BOTH = Claim(
     draw=_draw_ends,
     panels=2,
     effects=_both_better,
+    finding="The personal models gain about 1 point over FedAvg's. The global model does not differ clearly from "
+    "FedAvg's, on either set of seeds.",
 )
 
 

@@ -260,6 +260,8 @@ CONVOLUTIONAL = Claim(
     judge=lambda measured: [Check(lead.name, lead.value, ">=", 1e-3) for lead in _lead(measured, 0)],
     precision=32,
     effects=_lead,
+    finding="The two do not differ clearly: gradient descent is 0.2 dB ahead, with an interval of ±0.4. With a linear "
+    "R they are the same function, and so short a training may not move them far apart.",
 )
 
 CLAIMS = (IDENTITY, DIGITS, DESCENT, PHOTOGRAPH, CONVOLUTIONAL)
