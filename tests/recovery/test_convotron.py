@@ -5,6 +5,8 @@ import pytest
 
 from conformance.checks import compilations
 from fallline import InputError, minimize
+from fallline.claims.claim import Scale
+from fallline.claims.recovery.convotron import CLAIMS
 from fallline.recovery import OneFilter, convotron, filter_from_moments, patch_indices
 from fallline.recovery.convotron import Convotron
 
@@ -106,3 +108,11 @@ def test_bad_input(arguments, options, message):
 def test_inputs_that_are_not_centered():
     with pytest.warns(UserWarning, match="standard errors from 0"):
         convotron(X + 1, X[:, 0], 3, steps=2)
+
+
+@pytest.mark.slow
+def test_on_a_photograph_the_default_steps_do_not_diverge(x64):
+    """With neighboring pixels so alike, preconditioned steps grow at every step size."""
+    (claim,) = (claim for claim in CLAIMS if claim.name == "photograph")
+    pieces, _ = claim.build(Scale.SMOKE, 1)
+    assert convotron(pieces["X"], pieces["y"], (5, 5), stride=2, steps=2000).misfit < 0.15

@@ -48,7 +48,16 @@ from jaxtyping import Array, Float, Int
 
 from ..core import loop, trees
 from ..core.calls import Calls
-from ..core.errors import InputError, check_count, check_counts, check_flag, check_fraction, check_positive, warn
+from ..core.errors import (
+    InputError,
+    check_count,
+    check_counts,
+    check_flag,
+    check_fraction,
+    check_positive,
+    is_traced,
+    warn,
+)
 from ..core.inputs import as_floats
 from ..core.problem import EmpiricalRisk
 from ..core.solver import GRADIENT, MINIBATCH, Solver, State
@@ -273,7 +282,8 @@ def convotron(
     **Arguments:**
     - `X`, `y`, `filter_shape`, `stride`, `patches`, `first_alone`, `leak`, `batch_size`: see `OneFilter`.
     - `step_size`: a fraction of 2k/((1 + α) λ_max(P)): 1 by default, 0.1 with minibatches. For an ill-conditioned P
-      the default steps have P⁻¹/2 in place of 1/λ_max(P), and the same fixed point.
+      the default steps have P⁻¹/2 in place of 1/λ_max(P), and the same fixed point. If these diverge, as they can for
+      inputs far from Gaussian, the run starts again with the paper's.
     - `noise`: the largest relative misfit, ‖f(X) − y‖ / ‖y‖, with which a run counts as converged; see `recover`.
     - `steps`: the step limit; `key`: for minibatches.
 
@@ -302,10 +312,16 @@ def convotron(
         step_size = 1.0 if batch_size is None else 0.1
     check_positive("step_size", step_size)
     check_positive("noise", noise)
-    solver: Solver = Convotron(step_size, 1e-12, preconditions)
     start = jnp.zeros(problem.filter_shape, jnp.result_type(problem.data[0]))
-    run = loop.run(problem, start, solver if batch_size is None else Averaged(solver), steps=steps, key=key)
-    return judged(problem, run, noise)
+
+    def descended(solver: Solver) -> Recovered:
+        solver = solver if batch_size is None else Averaged(solver)
+        return judged(problem, loop.run(problem, start, solver, steps=steps, key=key), noise)
+
+    found = descended(Convotron(step_size, 1e-12, preconditions))
+    if preconditions and not is_traced(found.misfit) and not found.misfit <= 1:  # worse than the filter of zeros
+        return descended(Convotron(step_size, 1e-12, False))
+    return found
 
 
 def _listed(patches: Any, length: int) -> Int[np.ndarray, "k r"]:
