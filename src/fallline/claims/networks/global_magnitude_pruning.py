@@ -118,9 +118,9 @@ POOLED = Claim(
     differs="the same fraction of each layer",
     judge=functools.partial(_is_better, margin=0.05),
     precision=32,
-    finding="On these small digits it is the other way round: the test accuracy is 81%, and 91% with equal "
-    "fractions. The first layer has few inputs and therefore the largest weights, so that the second keeps 139 of "
-    "30,000.",
+    finding="On these small digits it is the other way round, by 10 to 15 points. The first layer has few inputs and "
+    "therefore the largest weights, so that the second keeps almost none. In a convolutional network the small layers "
+    "are the ones worth keeping.",
     effects=_gain,
 )
 
@@ -140,8 +140,7 @@ MINIMUM = Claim(
     differs="no minimum",
     judge=functools.partial(_is_better, margin=0.04),
     precision=32,
-    finding="It holds in the mean over five seeds. It does not for the one seed of the smallest scale, where the "
-    "minimum loses 18 points.",
+    finding="The mean gain is 6 points, but its interval over five seeds includes 0.",
     effects=_gain,
 )
 

@@ -25,7 +25,7 @@ from ...recovery.problem import Recovery
 from ...recovery.starts import start
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
-from ..effects import Effect, Effects, difference_of_rates
+from ..effects import Effect, Effects, difference_of_rates, ratio
 from ..seeds import shifted
 from ..statistics import binomial_interval
 
@@ -208,6 +208,11 @@ def _seen(measured: Measured) -> Checks:
         yield Check(name, worse, ">=", 0.2)
 
 
+def _is_recovered(measured: Measured, seeds: int) -> Effects:
+    """The paper's figure decides; the checks of the initializations are our own."""
+    yield ratio("relative error after 100 steps", [run["errors"][-1] for run in measured["runs"]], 1.0, "<", 2e-5)
+
+
 def _draw_errors(measured: Measured, axis: Any) -> None:
     errors, untruncated = ([run[name] for run in measured["runs"]] for name in ("errors", "untruncated start"))
     curves(axis, {"truncated start": errors}, every=10, style="o-", yscale="log")
@@ -233,11 +238,14 @@ PHOTOGRAPH = Claim(
     seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 1},
     build=_photograph,
     measure=_photographed,
+    effects=_is_recovered,
     method={"masked": True},
     control={"masked": False},
     differs="no masks: the same Fourier transform 12 times",
     judge=_seen,
     draw=_draw_errors,
+    finding="The photograph is recovered on both sets of masks. Truncation improves the initialization much for one "
+    "of the first masks, and little for the fresh ones.",
 )
 
 CLAIMS = (MEASUREMENTS, PHOTOGRAPH)
