@@ -97,9 +97,9 @@ def _cell(name: str, n: int, m: int, trials: int) -> dict[str, float]:
 def _rates(track: Track, n: int, ratios: tuple[float, ...], trials: int, share: float) -> Measured:
     """What each method finds from this fraction of the measurements."""
     cells: dict[str, list[Any]] = {name: [] for name in RUNS}
-    for ratio in track(ratios, "measurements"):
+    for multiple in track(ratios, "measurements"):
         for name in RUNS:
-            cells[name].append(_cell(name, n, int(share * ratio * n), trials))
+            cells[name].append(_cell(name, n, int(share * multiple * n), trials))
     return {"ratios": list(ratios), "cells": cells}
 
 
