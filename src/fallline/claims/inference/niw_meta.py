@@ -212,6 +212,8 @@ SINE_LINE = Claim(
     draw=_draw_tasks,
     precision=32,
     effects=_beats_maml,
+    finding="Adaptation removes 95% of the error, but the result does not differ clearly from that of a tuned MAML, "
+    "on either set of seeds.",
 )
 
 

@@ -159,9 +159,8 @@ MASKS = Claim(
     differs="all labels in each step",
     judge=_gain,
     draw=_draw_gains,
-    finding="The masks gain 2.4 points, but the network is 1.6 points above the machine, not 4. Training with all "
-    "labels in each step did not diverge on any scene. In a first run the principal components of the bands all had "
-    "variance 1, which enlarges noise: the masks gained 0.6 points then, and the network was 1.8 below the machine.",
+    finding="The masks gain 2.4 points, with an interval that includes 0, and the network is 1.6 points above the "
+    "machine, not 4. Training with all labels in each step did not diverge on any scene.",
     effects=_masks_help,
 )
 
