@@ -47,4 +47,4 @@ def digest(tree: Any) -> str:
 
 def train(problem: Any, policy: Any, solver: Any, **options: Any) -> Any:
     """`minimize` from a policy; the status says if nothing was gained."""
-    return load("policy.training:train")(problem, lambda standardize: policy, solver, **options)
+    return load("policy.training:train")(problem, lambda _: (policy, solver), **options)

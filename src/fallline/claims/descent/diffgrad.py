@@ -235,6 +235,7 @@ CONVOLUTIONAL = Claim(
     judge=on_average(_more_accurate),
     draw=_draw_accuracies,
     effects=_more_accurate,
+    finding="diffGrad's test accuracy is 0.1 points above Adam's, with an interval that includes 0.",
 )
 
 

@@ -160,7 +160,8 @@ MASKS = Claim(
     judge=_gain,
     draw=_draw_gains,
     finding="The masks gain 2.4 points, with an interval that includes 0, and the network is 1.6 points above the "
-    "machine, not 4. Training with all labels in each step did not diverge on any scene.",
+    "machine, not 4. The claim was revised: with principal components of variance 1, which enlarge noise, the masks "
+    "gained 0.6 points. The fresh scenes had too few labels of a class to be measured.",
     effects=_masks_help,
 )
 
