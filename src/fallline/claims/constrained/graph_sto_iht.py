@@ -138,8 +138,8 @@ HALF_STEP = Claim(
     control=RECOVERY.control,
     differs=RECOVERY.differs,
     judge=lambda measured: _few(measured["20"], 0.7),
-    finding="Less often than the trials made believe: 2 of 6 signals, with theirs 6 of 10. The other methods recover "
-    "none, so that the graph helps at this step size too.",
+    finding="It recovers 4 of 6 signals, a little less than our threshold. The other methods recover none, so the "
+    "graph helps at this step size too.",
     draw=_draw,
 )
 

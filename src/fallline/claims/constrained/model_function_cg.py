@@ -129,10 +129,9 @@ REGRESSION = Claim(
     kind="comparison",
     source="the experiment on sparse robust non-linear regression; sizes are ours",
     tolerance="Regression baselines.",
-    finding="Every start ends below the subgradient method, by 0.01 to 0.24%, and no step raises the value. But the "
-    "gap falls slowly at the end: to 6.7e-5, 6.9e-5, 1.2e-4 and 8.0e-4 of the first one, so in two of four starts to "
-    "1e-4. Inexact subproblems are not the cause: on another draw of such data exact linear programs left 8.6e-4 after "
-    "60 steps. There the model with a quadratic (`Hybrid`) had converged, at 1e-6, after 16.",
+    finding="No step raises the value, and the final values are within a few tenths of a percent of the subgradient "
+    "method's, mostly lower. The interval of that gain includes 0 on the first seeds. The gap falls slowly at the "
+    "end, to between 1e-4 and 1e-3 of the first one.",
     seeds={Scale.SMOKE: 2, Scale.SMALL: 4, Scale.FULL: 20},
     build=_outliers,
     measure=_fits,
