@@ -41,7 +41,7 @@ def _systems(scale: Scale, seeds: int) -> Built:
     sides = {n: np.random.default_rng(shifted(n)).standard_normal((seeds, n, n)).astype(np.float32) for n in sizes}
     # Poisson's matrix has the eigenvalues 4 − 2cos − 2cos.
     least = min(4 - 4 * np.cos(np.pi / (n + 1)) for n in sizes)
-    steps = {Scale.SMOKE: 100, Scale.SMALL: 600, Scale.FULL: 10_000}[scale]
+    steps = {Scale.SMOKE: 100, Scale.SMALL: 1200, Scale.FULL: 10_000}[scale]
     return {"sides": sides, "training": steps}, [Check("smallest eigenvalue of the matrices", float(least), ">=", 1e-6)]
 
 
@@ -113,7 +113,8 @@ POISSON = Claim(
     "less than 2 times with a disc.",
     kind="comparison",
     source="the paper's headline on 3-D fluid simulations, here in two dimensions",
-    tolerance="Regression baselines. One network is trained, so the intervals are over random right-hand sides only. "
+    tolerance="Regression baselines. With half of the training, the network of the fresh seeds failed on larger grids. "
+    "One network is trained, so the intervals are over random right-hand sides only. "
     "Conjugate gradients have no preconditioner, and no setting to tune.",
     build=_systems,
     measure=_steps,
@@ -125,9 +126,6 @@ POISSON = Claim(
     precision=32,
     seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 20},
     effects=_on_unseen_grids,
-    finding="The first network takes a twentieth of the steps of conjugate gradients on grids up to 128², and the one "
-    "from fresh seeds a tenth on the grid of its training. But the second fails on larger grids, where it can need "
-    "more steps than conjugate gradients. Both trained for 600 steps, half the default.",
 )
 
 CLAIMS = (POISSON,)

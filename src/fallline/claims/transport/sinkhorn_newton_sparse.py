@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from typing import Any
 
@@ -118,6 +119,10 @@ def _claim(name: str, build: Any, what: str, factor: str) -> Claim:
 
 
 RANDOM = _claim("random-assignment", _random, "On random costs", "100 times")
-IMAGES = _claim("images", _images, "Between the pixels of two images", "12 times")
+IMAGES = dataclasses.replace(
+    _claim("images", _images, "Between the pixels of two images", "12 times"),
+    finding="Sinkhorn's algorithm takes 7 to 8 times as many steps. The intervals reach from 4 to 13, and so include "
+    "the paper's order of magnitude.",
+)
 
 CLAIMS = (RANDOM, IMAGES)
