@@ -34,6 +34,8 @@ AT_SMOKE_SCALE = {
     "last-iterate/composite": "inconclusive",
     "lv-hba/support-vectors": "not reproduced",
     "network-lasso/detection": "reproduced",
+    "neumann-networks/convolutional": "reproduced",
+    "neumann-networks/photograph": "not reproduced",
     "notears-topo/random-graphs": "reproduced",
     "phase-synchronization/global-maximum": "not reproduced",
     "random-init-phase-retrieval/stages": "reproduced",
