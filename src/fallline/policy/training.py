@@ -65,7 +65,7 @@ class Training(Solution, Result):
 def train(problem: EpisodeProblem, setup: Callable[[bool], tuple[Any, Solver]], **options: Any) -> Training:
     """`minimize` with the policy and the solver of `setup(True)`. A first policy without a return is an `InputError`.
 
-    `setup(False)` has the defaults of version 0.2, with which its checkpoints are resumed.
+    `setup(False)` has the earlier defaults, with which old checkpoints are resumed.
     """
     try:
         solution = loop.run(problem.with_level(reward_level(problem.environment)), *setup(True), **options)
