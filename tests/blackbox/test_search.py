@@ -2,10 +2,12 @@
 
 import math
 import signal
+from concurrent.futures import ThreadPoolExecutor
 
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from scipy.optimize import rosen
 
 import fallline as fl
 from fallline.blackbox import search
@@ -44,8 +46,8 @@ def test_a_function_in_jax_is_compiled_and_one_that_branches_is_not():
     def branching(x):
         return smooth(x) if smooth(x) > 0.01 else 10 * smooth(x)
 
-    for fn, calls in ((smooth, 3001), (branching, 500)):
-        found = search(fn, [-2, -2], 2, calls=calls // 100 * 100)
+    for fn, calls in ((smooth, 3000), (branching, 500)):
+        found = search(fn, [-2, -2], 2, calls=calls)
         np.testing.assert_allclose(found.x, MINIMUM, atol=0.05)
         assert found.calls == calls
 
@@ -61,8 +63,8 @@ def test_points_without_a_value_are_ignored_and_counted():
     assert found.x[0] >= 0.5
     assert 0 < found.undefined < found.calls
     assert f"{found.undefined} of them without a value" in str(found)
-    with pytest.raises(fl.InputError, match="value: got NaN or infinity at all of the 100 first points"):
-        search(lambda x: math.nan, [-2, -2], 2)
+    with pytest.raises(fl.InputError, match="value: got NaN or infinity at all of the 500 points"):
+        search(lambda x: math.nan, [-2, -2], 2, calls=500)
 
 
 @pytest.mark.slow
@@ -87,6 +89,29 @@ def test_ctrl_c_returns_what_was_found(pressed):
     assert found.value == min(asked)
 
 
+def test_it_follows_a_curved_valley():
+    assert search(rosen, [-5] * 4, [10] * 4, vectorized=True).value < 1e-4
+
+
+def test_it_follows_a_rotated_valley_of_20_variables():
+    rotation = np.linalg.qr(np.random.default_rng(0).normal(size=(20, 20)))[0]
+    curvatures = np.logspace(0, 6, 20)
+    found = search(lambda x: curvatures @ (rotation @ x) ** 2, [-5] * 20, 7, calls=20_000, runs=1, vectorized=True)
+    assert found.value < 1e-6
+
+
+@pytest.mark.slow
+def test_workers_and_columns_give_the_same_run():
+    def cone(x):
+        return abs(x[0] - 1) + abs(x[0] + x[1])
+
+    alone = search(cone, [-2, -2], 2, calls=100, runs=1)
+    with ThreadPoolExecutor(2) as pool:
+        for options in ({"workers": 2}, {"workers": pool.map}, {"vectorized": True}):
+            found = search(cone, [-2, -2], 2, calls=100, runs=1, **options)
+            assert (found.value, found.calls) == (alone.value, 100)
+
+
 def test_too_few_calls_are_not_trusted():
     found = search(lambda x: float(np.sum(10 - 10 * np.cos(9 * x) + x**2)), -np.ones(12), 2, calls=2000)
     assert found.agreeing < 3
@@ -102,6 +127,8 @@ def test_too_few_calls_are_not_trusted():
         ({"lower": [0, 2]}, "lower: got 2 at variable 1; expected at most the upper bound, 1"),
         ({"upper": np.inf}, "upper: got inf; expected finite numbers"),
         ({"calls": 49}, "calls: got 49; expected a whole number of at least 50"),
+        ({"workers": 0}, "workers: got 0; expected a number of processes"),
+        ({"vectorized": True, "value": np.sum}, "expected a real number for each of the 20 columns"),
         ({"value": lambda x: x}, "value: got <lambda> returning float64.2.; expected one real number"),
         ({"value": lambda x: 1 / 0}, "value: got <lambda>, which fails with ZeroDivisionError"),
     ],

@@ -33,9 +33,9 @@ infinite, so that the consensus is the best particle, and neither scale nor offs
 above the theorem's √(2λ): each particle still approaches the consensus, by about σ²Δt/2 a step, and its rare long jumps
 find better minima.
 
-Use it where derivatives are missing or mislead, in up to some 30 dimensions; `fallline.blackbox.search` is the same
-between bounds, in one call. CMA-ES (the package `cma`) needs a half to a third of the function evaluations, and far
-fewer in a curved valley. With isotropic noise and (d − 2)σ² > 2λ the cloud grows without end.
+Use it where derivatives are missing or mislead, in up to some 30 dimensions; `fallline.blackbox.search` combines it
+with other methods between bounds. CMA-ES (the package `cma`) needs a half to a third of the function evaluations, and
+far fewer in a curved valley. With isotropic noise and (d − 2)σ² > 2λ the cloud grows without end.
 """
 
 from __future__ import annotations

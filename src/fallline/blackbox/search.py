@@ -1,6 +1,6 @@
 """`search`: the minimum of a simulator between bounds, in one call.
 
-Several independent runs of consensus-based optimization (`consensus_based_optimization` has its source) look for it.
+Several independent runs look for it, each with consensus-based optimization, CMA-ES, line scans and local descents.
 Whether they agree is the only sign that values alone can give of a global minimum. The loop is in NumPy, because the
 simulator is where the time goes: a first call compiles nothing, and points have 64 bits.
 """
@@ -8,7 +8,6 @@ simulator is where the time goes: a first call compiles nothing, and points have
 from __future__ import annotations
 
 import dataclasses
-import functools
 import time
 from collections.abc import Callable
 from contextlib import closing
@@ -18,20 +17,19 @@ import jax
 import numpy as np
 from jaxtyping import Float
 
+from .._global.batches import Batches, Workers, compiled_in_blocks
+from .._global.search import Searched, search_box
+from .._global.unit_cube import Points, Values
 from ..core.errors import InputError, check_count
-from ..core.host_functions import Flattener, HostFunctions, HostObjective
 from ..core.progress import Bar, check_progress, interruptible
 from ..core.result import Quality, Result
 from ..core.status import Ending, Status
 
 __all__ = ["Found", "search"]
 
-_PARTICLES = 20
-_STEPS_PER_COORDINATE = 50
-_LEAST_CALLS = 10  # for each run: two steps of the smallest cloud
-_DRIFT, _NOISE = 0.02, 0.85  # λΔt and σ√Δt, the defaults of `consensus_based_optimization`
+_LEAST_CALLS = 10  # for each run: a sample and one gradient by differences
 _NEAR = 0.01  # of the distance between the bounds
-_AS_LOW = 1e-6  # of the way down from the values of the first clouds
+_AS_LOW = 1e-6  # of the way down from the values of the first samples
 _ROUNDING = 1e-12  # of that way: values that differ by less are equal, even at a minimum of 0
 _RULES = {Ending.CONVERGED: "the agreement of most runs", Ending.BUDGET: "`calls`"}
 
@@ -94,6 +92,8 @@ def search(
     runs: int = 5,
     key: int = 0,
     progress: bool | str = "auto",
+    workers: Workers = 1,
+    vectorized: bool = False,
 ) -> Found:
     """Find the lowest value of a function between bounds, without derivatives; it may have many minima and jumps.
 
@@ -101,18 +101,20 @@ def search(
     - `value`: `value(x)` returns a real number for a vector, NaN where there is none. A function that answers with a
       JAX array is compiled, and called for many points at once; any other gets one float64 vector at a time.
     - `lower`, `upper`: finite bounds, a number for each variable; one of them may be a single number for all.
-    - `calls`: about how often the function may be called, 5,000 times for each variable by default. More calls find
-      better minima.
+    - `calls`: the number of points at which the function is evaluated, 5,000 for each variable by default. More calls
+      find better minima.
     - `runs`: the number of independent runs that share them.
     - `key`: the seed of the random numbers.
     - `progress`: a bar on stderr; `"auto"` shows it in a terminal after a second.
+    - `workers`: the number of processes that evaluate a costly function, −1 for all cores; or a function like `map`,
+      such as that of an executor. The result does not depend on it.
+    - `vectorized`: the function takes an array of shape `(d, m)` and returns the values of its m columns, as in SciPy.
 
-    The first Ctrl-C ends the search with what it has found. CMA-ES (the package `cma`) needs a half to a third of the
-    function evaluations, and a twentieth in a long curved valley: take it where a call takes minutes, or where the runs
-    never agree. Where the function has derivatives, `fallline.minimize` needs far fewer.
+    The first Ctrl-C ends the search with what it has found. `fallline.global_minimize` puts all calls into one run,
+    certifies its end, and proves it to be the lowest where JAX can trace the function.
 
     **Raises:** `InputError` where an argument cannot be used, where the function fails, where it does not return a real
-    number, and where it has none at any point of the first clouds.
+    number, and where it has none at any point.
 
     **Example:** The function may be any Python code.
 
@@ -131,28 +133,21 @@ def search(
     check_count("calls", calls := 5000 * len(low) if calls is None else calls, _LEAST_CALLS * int(runs))
     check_count("key", key, 0)
     check_progress(progress)
-    particles = int(np.clip(calls // (runs * _STEPS_PER_COORDINATE), _LEAST_CALLS // 2, _PARTICLES))
-    steps, draw = int(calls) // (int(runs) * particles), np.random.default_rng(int(key))
 
-    cloud, typical = draw.uniform(low, high, (int(runs), particles, len(low))), 0.0
-    ends, lowest, rows = cloud[:, 0].copy(), np.full(int(runs), np.inf), np.arange(int(runs))
-    step, was_interrupted = 0, False
-    with interruptible() as interrupted, closing(Bar("search", steps, progress)) as bar:
-        ask = _Simulator(value, low, interrupted)
-        for step in range(1, steps + 1):
-            energies = ask(cloud)
-            best = np.argmin(energies, axis=1)
-            center, least = cloud[rows, best], energies[rows, best]
-            if step == 1 and np.isinf(least).all():
-                expected = "a real number at one of them; are the bounds too wide?"
-                raise InputError("value", f"NaN or infinity at all of the {ask.calls} first points", expected)
-            typical = np.median(energies[np.isfinite(energies)]) if step == 1 else typical
-            ends, lowest = np.where((least < lowest)[:, None], center, ends), np.minimum(least, lowest)
-            bar.update(step, f"value {lowest.min():.6g}")
-            if was_interrupted := interrupted():
-                break
-            stretch = 1 - _DRIFT + _NOISE * draw.standard_normal(cloud.shape)
-            cloud = _reflect(center[:, None] + stretch * (cloud - center[:, None]), low, high)
+    with interruptible() as interrupted, closing(Bar("search", int(calls), progress)) as bar:
+        function = Batches(value, "value", workers=workers, vectorized=vectorized, stop=interrupted)
+        simulator = _Simulator(function, None if vectorized or workers != 1 else value, bar)
+        random, searched = np.random.default_rng(int(key)), list[Searched]()
+        while len(searched) < runs and not (searched and interrupted()):
+            share = (int(calls) - function.calls) // (int(runs) - len(searched))
+            searched.append(search_box(simulator, low, high, calls=share, seed=random, stop=interrupted))
+        was_interrupted = interrupted()
+    ends, lowest = np.array([run.points[0] for run in searched]), np.array([run.values[0] for run in searched])
+    if lowest.min() == np.inf:
+        expected = "a real number at one of them; are the bounds too wide?"
+        raise InputError("value", f"NaN or infinity at all of the {function.calls} points", expected)
+    sample = np.concatenate([run.sample for run in searched])
+    typical = np.median(sample[np.isfinite(sample)]) if np.isfinite(sample).any() else lowest.min()
 
     first = int(np.argmin(lowest))
     near = np.all(np.abs(ends - ends[first]) <= _NEAR * (high - low), axis=1)
@@ -160,66 +155,37 @@ def search(
     way, above = typical - lowest[first], lowest - lowest[first]
     near = (near | (above <= _AS_LOW * way)) & (above <= max(_ROUNDING * way, _NEAR * abs(lowest[first])))
     ending = Ending.CONVERGED if 2 * near.sum() > runs > 1 else Ending.BUDGET
-    status = Status(Ending.INTERRUPTED if was_interrupted else ending, step, 0, (_RULES[ending],), "search")
+    status = Status(Ending.INTERRUPTED if was_interrupted else ending, function.calls, 0, (_RULES[ending],), "search")
     quality = Quality("value", float(lowest[first]), float(typical), "a random point")
-    counts = ask.calls, ask.undefined, time.perf_counter() - clock
+    counts = function.calls, function.undefined, time.perf_counter() - clock
     return Found(ends[first], float(lowest[first]), int(near.sum()), ends, lowest, *counts, status, quality)
 
 
-def _reflect(cloud: np.ndarray, low: np.ndarray, high: np.ndarray) -> np.ndarray:
-    """Points beyond a bound, mirrored at it. Moved onto the bound, the whole cloud could get stuck there."""
-    width = high - low
-    inside = np.mod(cloud - low, np.where(width > 0, 2 * width, 1))
-    return np.clip(low + np.minimum(inside, 2 * width - inside), low, high)
-
-
 class _Simulator:
-    """The user's function, of whole clouds. `calls` counts the points, and `undefined` those with NaN.
+    """The function with a progress bar. If its first answer is a JAX array, `traceable` is compiled for the others."""
 
-    Once `interrupted` says so, it is not called again.
-    """
+    def __init__(self, function: Batches, traceable: Callable[[Any], Any] | None, bar: Bar):
+        self._function, self._traceable, self._bar = function, traceable, bar
+        self._least = np.inf
 
-    def __init__(self, value: Callable[[Any], Any], x: np.ndarray, interrupted: Callable[[], bool]):
-        @functools.wraps(value)
-        def watched(x: np.ndarray) -> Any:
-            answer = value(x)
-            self._in_jax = isinstance(answer, jax.Array)
-            return answer
-
-        self._value, self._interrupted = value, interrupted
-        self._one = HostObjective(HostFunctions(watched, None, None), Flattener(x))
-        self._many: Any = None
-        self._in_jax = False
-        self.calls, self.undefined = 0, 0
-
-    def __call__(self, cloud: Float[np.ndarray, "runs particles d"]) -> Float[np.ndarray, "runs particles"]:
-        """The values, infinite where there is none."""
-        points = cloud.reshape(-1, cloud.shape[-1])
-        first = [] if self.calls else [self._ask(points[0])]
-        if first and self._in_jax:
-            self._many = _compiled(self._value, points)
-        if self._many is None:
-            energies = np.array(first + [self._ask(x) for x in points[len(first) :]])
-        else:
-            energies = np.asarray(self._many(points), np.float64)
-            self.calls += len(points)
-        self.undefined += int(np.isnan(energies).sum())
-        return np.where(np.isnan(energies), np.inf, energies).reshape(cloud.shape[:-1])
-
-    def _ask(self, x: np.ndarray) -> float:
-        if self._interrupted():
-            return np.inf
-        self.calls += 1
-        return float(self._one.value(x))
+    def __call__(self, points: Points) -> Values:
+        if self._traceable is not None:
+            traceable, self._traceable = self._traceable, None
+            first = self(points[:1])
+            if self._function.answers_in_jax and _can_be_traced(traceable, points):
+                self._function.compiled = compiled_in_blocks(traceable)
+            return np.concatenate([first, self(points[1:])]) if len(points) > 1 else first
+        values = self._function(points)
+        self._least = np.fmin.reduce(values, initial=self._least)
+        self._bar.update(self._function.calls, f"value {self._least:.6g}")
+        return values
 
 
-def _compiled(value: Callable[[Any], Any], points: np.ndarray) -> Any:
-    """A function written in JAX for many points at once; None where JAX cannot trace it."""
-    many = jax.jit(jax.vmap(value))
+def _can_be_traced(value: Callable[[Any], Any], points: Points) -> bool:
     try:
-        return many if jax.eval_shape(many, points).shape == points.shape[:1] else None
+        return jax.eval_shape(jax.vmap(value), points).shape == points.shape[:1]
     except Exception:  # of any kind: its author may branch on values
-        return None
+        return False
 
 
 def _bounds(lower: Any, upper: Any) -> tuple[Float[np.ndarray, " d"], Float[np.ndarray, " d"]]:

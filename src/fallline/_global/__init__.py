@@ -1,0 +1,1 @@
+"""Global minimization in a box, in NumPy: `search` looks for the lowest point, and `proof` bounds it from below."""
