@@ -23,6 +23,7 @@ from ..core.optimizer import Optimizer
 from ..core.problem import Problem
 from ..core.progress import Progress
 from ._collectives import without_collectives
+from ._side_effects import SideEffects
 from .batches import rows_of
 from .steps import failure
 from .training import Training
@@ -108,7 +109,7 @@ class Monitor:
         """Tell of a step: the model and the optimizer's state after it, and its batch. Or the `Progress` of a run."""
         if isinstance(model, Progress):
             if self._is_due():
-                self._record(self._steps + model.step, lambda: self._of_run(model))
+                self._record(self._steps + model.step, lambda _: self._of_run(model))
             return
         if self._loss is None:
             raise InputError("loss", None, "a function of the model and a batch; only `minimize` knows its own")
@@ -122,18 +123,18 @@ class Monitor:
             return
         if not is_torch_module(model):
             jax.block_until_ready(model)  # what the training has not finished yet is its own time
-        self._record(self._steps, lambda: self._of_step(model, optimizer_state, [before, batch]))
+        self._record(self._steps, lambda stack: self._of_step(model, optimizer_state, [before, batch], stack))
 
     def _is_due(self) -> bool:
         """Whether another measurement as long as the last one stays within the share."""
         return self._spent + self._last <= self._share * (time.perf_counter() - self._began - self.compiling)
 
-    def _record(self, step: int, training: Callable[[], Training | None]) -> None:
+    def _record(self, step: int, training: Callable[[contextlib.ExitStack], Training | None]) -> None:
         """Measure, and keep account of the time. `training` gives None for one that is not finite."""
         began = time.perf_counter()
         row: dict[str, float] = {}
-        with self._dropping("a measurement"), without_collectives():
-            if (now := training()) is None:
+        with self._dropping("a measurement"), without_collectives(), contextlib.ExitStack() as stack:
+            if (now := training(stack)) is None:
                 row["loss"] = math.inf
             else:
                 self._measure(now, row)
@@ -162,10 +163,13 @@ class Monitor:
                         f"Monitor goes on without {what}, which fails with {in_one_line(error)}", stacklevel=5
                     )
 
-    def _of_step(self, model: PyTree, state: Any, batches: list[Any]) -> Training | None:
-        """What a loop of the user's does now; None if it has ceased to be finite."""
+    def _of_step(self, model: PyTree, state: Any, batches: list[Any], stack: contextlib.ExitStack) -> Training | None:
+        """What a loop of the user's does now; None if it has ceased to be finite. `stack` undoes its side effects."""
+        loss = self._loss
+        if loss is not None and is_torch_module(model):
+            loss = stack.enter_context(SideEffects(model, loss)).recorded(loss)
         try:
-            return Training(self._loss, model, batches, self._optimizer, state, self._steps)
+            return Training(loss, model, batches, self._optimizer, state, self._steps)
         except InputError:
             if not is_torch_module(model) and not _is_finite((model, batches)):
                 return None

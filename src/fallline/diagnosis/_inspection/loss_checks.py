@@ -170,6 +170,8 @@ def _logits(trace: Trace, comparison: Comparison) -> Sign | None:
     if comparison.kind not in ("logits", "binary logits"):
         return None
     node, source, values = comparison.node, producer(comparison.predictions), comparison.predicted
+    while source.op in ("clamp", "clip", "clamp_min", "clamp_max") and source.inputs:  # it only narrows the range
+        source = producer(source.inputs[0])
     if source.op == "log_softmax" and comparison.kind == "logits":
         return _wrong_axis(trace, comparison, source)  # over the classes, a second one changes nothing
     if source.op in RANGES:

@@ -59,6 +59,13 @@ def mode(handler: Handler) -> Any:
     return _mode_class()(handler)
 
 
+def is_transformed() -> bool:
+    """Whether calls are being traced, captured or transformed, so that reading a tensor would fail or be recorded."""
+    torch = pytorch()
+    is_captured = torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
+    return is_captured or torch._C._is_tracing() or torch._C._are_functorch_transforms_active()
+
+
 def _op_of(function: Any) -> str:
     name = getattr(function, "__name__", "")
     if name == "__get__":  # an attribute, such as `data`
@@ -153,7 +160,7 @@ class Recorder:
 
     def __call__(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         result = function(*args, **kwargs)
-        if self.is_on:
+        if self.is_on and not is_transformed():
             try:
                 self._record(_op_of(function), args, kwargs, result)
             except Exception as error:

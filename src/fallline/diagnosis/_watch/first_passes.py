@@ -19,6 +19,7 @@ from .._inspection.label_checks import TARGET_ADVICE, input_signs, label_signs, 
 from .._inspection.loss_checks import direction_signs, loss_signs
 from .._inspection.signs import Sign, sign
 from .._inspection.torch_trace import Recorder, mode
+from .._side_effects import SideEffects
 
 _PASSES = 3  # backward passes that are inspected: an adversarial training has up to three losses
 _CALLS = 64  # of a model without a backward pass, after which recording is given up
@@ -51,6 +52,7 @@ def replay(call: Call, *, evaluation: bool, checks: bool = False, samples: bool 
     kept = module_kept(module, evaluation=evaluation)
     with (
         contextlib.suppress(Exception),
+        SideEffects(module, call.args, call.kwargs) as effects,
         kept,
         random_state_kept(0, devices),
         without_collectives(),
@@ -60,7 +62,7 @@ def replay(call: Call, *, evaluation: bool, checks: bool = False, samples: bool 
         for path, tensor in arrays_in((args, kwargs)).items():
             if is_tensor(tensor):
                 recorder.add_data(path, tensor)
-        with mode(recorder):
+        with effects.recording(), mode(recorder):
             output = module.forward(*args, **kwargs)  # without the user's hooks on the model
         found = [a for a in arrays_in(getattr(output, "logits", output)).values() if is_tensor(a)]
         predictions = next((a for a in found if a.ndim), found[0])
@@ -89,7 +91,7 @@ class FirstPasses:
     def begin(self, call: Call, owner: Any) -> None:
         """Note the call of a model, which is `owner` or a part of it."""
         torch = pytorch()
-        if self._left <= 0 or self._calls_left <= 0:
+        if self._left <= 0 or self._calls_left <= 0 or any(map(torch.nn.parameter.is_lazy, owner.parameters())):
             return self.drop()
         if not torch.is_grad_enabled():
             return self.pause(call.module)

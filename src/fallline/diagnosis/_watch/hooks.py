@@ -17,6 +17,7 @@ from typing import Any, Protocol
 
 from ...core.models.tensors import pytorch
 from ...core.models.torch_state import is_measuring
+from .._inspection.torch_trace import is_transformed
 
 
 class Listener(Protocol):
@@ -65,7 +66,7 @@ class Hooks:
         self._undo.close()
 
     def _hears(self) -> bool:
-        if self._torch.compiler.is_compiling():
+        if self._torch.compiler.is_compiling() or is_transformed():
             return False
         return self._is_on and not is_measuring() and (os.getpid(), threading.get_ident()) == self._owner
 

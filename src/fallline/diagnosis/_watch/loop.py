@@ -21,6 +21,7 @@ from .steps import EARLY, OptimizerSteps, fingerprint, with_gradient
 _SEARCHES = 4  # for schedulers: each reads all objects of the process
 _UNSTEPPED = 8, 1024  # backward passes without a step: at the end, and beyond any accumulation
 _SKIPPED = 40  # steps in a row: `GradScaler` has then halved its scale from 2¹⁶ to far below 1
+_REPEATED = 3  # steps in a row with a misplaced clip: a skipped step leaves its calls to the next one
 _ANEW = 10  # optimizers of the same parameters that each make one step
 
 
@@ -53,7 +54,8 @@ class Loop:
         self.counts: collections.Counter[str] = collections.Counter()
         self.order, self._events = list[str](), list[str]()
         self._unscaled: Any = None
-        self._is_scaled, self._skips, self._misplaced_clips, self._renewals = False, 0, 0, 0
+        self._is_scaled, self._skips, self._renewals = False, 0, 0
+        self._misplaced_clips, self._early_clips = 0, 0
         self._first_weights: tuple[weakref.ref[Any], float] | None = None
         self._last_parameters, self._place, self._clip_place, self._has_moved = 0, "", "", False
 
@@ -70,6 +72,11 @@ class Loop:
     def is_alone(self) -> bool:
         """Whether one optimizer makes all steps. With several, losses and gradients serve different ends."""
         return len(set(self._recent)) <= 1
+
+    def is_learning(self) -> bool:
+        """Whether the course of the loss shows that. The losses of optimizers that take turns do not."""
+        has_one_loss = self.is_alone or self.counts["backward"] < self.counts["step"]
+        return has_one_loss and bool(self.losses.values) and self.losses.is_learning()
 
     def failed(self, error: Exception) -> None:
         self.passes.stop()
@@ -221,11 +228,13 @@ class Loop:
             and "backward" in events
             and "clip" not in events[len(events) - events[::-1].index("backward") :]
         )
-        if self.is_alone and events.count("clip") > 1 and events.count("backward") > 1 and not has_closure:
+        is_early = self.is_alone and events.count("clip") > 1 and events.count("backward") > 1 and not has_closure
+        self._early_clips = self._early_clips + 1 if is_early and events.count("scaler step") < 2 else 0
+        if self._early_clips == _REPEATED:
             said = "the gradients are clipped after each accumulated batch, which weights the earlier ones less"
             self._tell(sign("clipping during accumulation", said, "clip once, just before the step", self._clip_place))
         self._misplaced_clips = self._misplaced_clips + 1 if is_misplaced else 0
-        if self._misplaced_clips == 3:
+        if self._misplaced_clips == _REPEATED:
             said = "the gradients are clipped before the backward pass or after the step, where that changes nothing"
             self._tell(sign("clipping without effect", said, "clip between backward() and step()", self._clip_place))
 

@@ -12,11 +12,11 @@ import numpy as np
 
 from ...core.models.tensors import arrays_in, as_array, is_tensor
 from .._inspection import finite_checks
-from .._inspection.graph import Comparison, Trace
-from .._inspection.label_checks import unexplained
+from .._inspection.graph import Trace
 from .._inspection.order_checks import order_sign
 from .._inspection.signs import Sign, sign
 from .._inspection.torch_trace import backward_functions, flaw_of, users_place
+from .chance import Baseline, Chance
 from .first_passes import Call, bare, replay
 
 _NEAR = 12  # nodes of autograd's graph in which the loss function is looked for
@@ -24,6 +24,7 @@ _LABELED = 256, 8192  # batches whose labels are read: where they vary, and at m
 _EXPLODED = 100.0  # times the smallest loss before
 _JUDGED = 100  # losses from which a training can be called stalled
 _AT_CHANCE = 0.9  # of the loss of the best constant prediction
+_MOVED = 4.0  # factor from the first loss and from that of a constant prediction: the targets may have changed
 _FALLING = 0.02  # relative fall from one quarter of the training to the next
 
 
@@ -43,13 +44,15 @@ class Losses:
         self.values = array.array("d")
         self._labels: list[np.ndarray] = []
         self._reads_labels, self._has_failed = True, False
-        self._first: Comparison | None = None
+        self._baseline: Baseline | None = None
+        self._is_inspected, self._has_classes = False, False
         self._place = ""
 
     def inspected(self, trace: Trace) -> None:
         """Learn the loss function from the trace of the first pass."""
-        if len(self.values) == 1 and trace.comparisons:
-            self._first = trace.comparisons[0]
+        if not self._is_inspected:
+            self._is_inspected, self._baseline = True, Baseline.of(trace)
+            self._has_classes = bool(trace.comparisons) and trace.comparisons[0].kind != "values"
 
     def add(self, loss: Any, call: Call | None, trace: Trace | None, is_recorded: bool) -> Iterator[Sign]:
         """Note a loss before its backward pass. `call` is the last one of a model, `trace` the last recorded pass."""
@@ -115,8 +118,8 @@ class Losses:
         found = order_sign(self._labels, self._place)
         is_constant = found is not None and found.finding.name == "constant labels"
         self._reads_labels &= count < _LABELED[is_constant]
-        is_regression = self._first is None or self._first.kind == "values"  # a residual is compared with zeros
-        if found is not None and (not is_constant or has_ended and not is_regression):
+        # A residual of a regression is compared with zeros.
+        if found is not None and (not is_constant or has_ended and self._has_classes):
             yield found
 
     def ends(self) -> tuple[float, float]:
@@ -125,45 +128,38 @@ class Losses:
         with np.errstate(invalid="ignore", over="ignore"):
             return float(values[: min(tenth, 5)].mean()), float(values[-tenth:].mean())
 
-    def _chance(self) -> float | None:
-        """The loss of the best constant prediction, in the unit of `values`; None for an unknown loss function."""
-        first = self._first
-        if first is None or first.predicted is None or first.wanted is None or not self.values[0] > 0:
-            return None
-        if first.node.op in ("mse_loss", "sub"):
-            return self.values[0] / ratio if 0 < (ratio := unexplained(first)) < math.inf else None
-        predicted, wanted = first.predicted.astype(float), first.wanted[: len(first.predicted)]
-        labels = np.concatenate([a.ravel() for a in self._labels or [wanted]])
-        if first.has_classes and wanted.shape == predicted.shape[:-1] and (counted := wanted >= 0).any():
-            logs = predicted - np.logaddexp.reduce(predicted, axis=-1, keepdims=True)
-            present = -np.take_along_axis(logs[counted], wanted[counted][:, None].astype(int), -1).mean()
-            shares = np.unique(labels[labels >= 0], return_counts=True)[1] / np.sum(labels >= 0)
-            if len(labels) < 20 * len(shares):  # too few for their entropy
-                shares = np.full(predicted.shape[-1], 1 / predicted.shape[-1])
-        elif not first.has_classes and first.kind != "values" and wanted.shape == predicted.shape:
-            p = np.clip(
-                predicted if first.kind == "probabilities" else (1 + np.tanh(predicted / 2)) / 2, 1e-7, 1 - 1e-7
-            )
-            present = -np.mean(wanted * np.log(p) + (1 - wanted) * np.log1p(-p))
-            shares = np.clip([labels.mean(), 1 - labels.mean()], 1e-7, 1)
-        else:
-            return None
-        return self.values[0] * float(-shares @ np.log(shares) / present) if present > 0 else None
+    def _chance(self) -> Chance:
+        with np.errstate(all="ignore"):
+            return Chance() if self._baseline is None else self._baseline.chance(self._labels)
 
-    def is_falling(self) -> bool:
-        """Whether the loss has fallen clearly; or has been far below that of guessing."""
-        first, last = self.ends()
-        chance = self._chance()
-        return last < _AT_CHANCE * chance if chance is not None else first - last > (1 - _AT_CHANCE) * abs(first)
+    def _still_falls(self) -> bool:
+        """Whether the last quarter of the losses is below the one before, by more than two standard errors."""
+        if (quarter := len(self.values) // 4) < 2:
+            return False
+        before, last = np.reshape(self.values[-2 * quarter :], (2, quarter))
+        error = math.sqrt((before.var(ddof=1) + last.var(ddof=1)) / quarter)
+        return bool(before.mean() - last.mean() > max(_FALLING * abs(before.mean()), 2 * error))
+
+    def is_learning(self) -> bool:
+        """Whether the loss is clearly below that of a constant prediction; where that is open, whether it still falls.
+
+        A fall at the beginning proves nothing: a model that ignores its inputs learns the mean of the targets.
+        """
+        (first, last), chance = self.ends(), self._chance()
+        if not last < _AT_CHANCE * chance.high or not math.isfinite(first + last):
+            return False
+        return last < _AT_CHANCE * chance.low or first - last > (1 - _AT_CHANCE) * abs(first) and self._still_falls()
 
     def stall_signs(self) -> Iterator[Sign]:
         """A loss that has come to rest at that of guessing, or above it."""
         chance, quarter = self._chance(), len(self.values) // 4
-        if chance is None or len(self.values) < _JUDGED or self._has_failed or self.is_falling():
+        if len(self.values) < _JUDGED or self._has_failed or self.ends()[1] < _AT_CHANCE * chance.high:
             return
+        first, end = self.ends()
+        if not self._has_classes and end > _MOVED * chance.high and not first / _MOVED < end < _MOVED * first:
+            return  # as in reinforcement learning
         before, last = np.mean(self.values[-2 * quarter : -quarter]), np.mean(self.values[-quarter:])
         if last > (1 - _FALLING) * before:
-            said = (
-                f"after {len(self.values)} passes the loss rests at {last:.3g}; a constant prediction has {chance:.3g}"
-            )
+            said = f"after {len(self.values)} passes the loss rests at {last:.3g}"
+            said += f"; a constant prediction has {chance.estimate:.3g}"
             yield sign("not learning", said, "run `diagnose`, which tries learning rates, batch sizes and new weights")

@@ -30,7 +30,7 @@ class Watch:
     """What `watch` has seen so far: `print` it.
 
     - `findings`: the faults, each once, in the order in which they appeared. `verdict` is the name of the first.
-      Without one it is "nothing wrong" if the loss has fallen, and otherwise "inconclusive".
+      Without one it is "nothing wrong" if the loss shows that the model learns, and otherwise "inconclusive".
     - `notes`: signs that sound trainings have too. They become findings where the training ends without learning.
     - `steps`: the number of steps of the optimizers; `losses`: the loss of each backward pass.
 
@@ -108,7 +108,11 @@ class Watch:
     def verdict(self) -> str:
         if self.findings:
             return self.findings[0].name
-        is_learning = self._loop is not None and bool(self._loop.losses.values) and self._loop.losses.is_falling()
+        try:
+            is_learning = self._loop is not None and self._loop.is_learning()
+        except Exception as error:
+            self._warn(error)
+            return "inconclusive"
         return "nothing wrong" if is_learning and not self._failure else "inconclusive"
 
     def table(self) -> list[tuple[str, str]]:
@@ -128,7 +132,7 @@ class Watch:
         rows.append(("checked", checked))
         rows += [("left out", f"a check that failed with {self._failure}")] if self._failure else []
         if self.verdict == "inconclusive" and not self._failure:
-            rows.append(("no all-clear", "no fault was found, but the loss has not fallen clearly"))
+            rows.append(("no all-clear", "no fault was found, but the loss may be that of a constant prediction"))
         return rows + [("cannot be seen", _UNSEEN)] * (not self.findings)
 
     def as_dict(self) -> dict[str, Any]:
