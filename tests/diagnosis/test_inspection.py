@@ -15,7 +15,7 @@ W = {
     "first": RANDOM.normal(size=(4, 8)).astype(np.float32) / 2,
     "last": RANDOM.normal(size=(8, 3)).astype(np.float32) / 3,
 }
-cross_entropy = optax.softmax_cross_entropy_with_integer_labels
+cross_entropy, binary = optax.softmax_cross_entropy_with_integer_labels, optax.sigmoid_binary_cross_entropy
 
 
 def network(w, x, between=jnp.tanh):
@@ -50,7 +50,16 @@ LOSSES = [
         pytest.param(*case, marks=pytest.mark.slow)
         for case in [
             (by_hand, "activation before the loss"),
-            (lambda w, b: cross_entropy(jax.nn.relu(network(w, b[0])), b[1]).mean(), "activation before the loss"),
+            (lambda w, b: cross_entropy(jnp.maximum(network(w, b[0]), 0), b[1]).mean(), "activation before the loss"),
+            (
+                lambda w, b: binary(jax.nn.sigmoid(network(w, b[0])[:, 0]).clip(1e-6, 1), b[2] > 0).mean(),
+                "activation before the loss",
+            ),
+            (lambda w, b: binary(network(w, b[0])[:, :1], b[2] > 0).mean(), "shapes broadcast"),
+            (
+                lambda w, b: -jnp.mean(jax.nn.log_softmax(network(w, b[0]), 0) * jax.nn.one_hot(b[1], 3)),
+                "softmax over the wrong axis",
+            ),
             (lambda w, b: cross_entropy(network(w, b[0]), b[1] + 1).mean(), "targets out of range"),
             (lambda w, b: optax.l2_loss(jax.nn.sigmoid(network(w, b[0])[:, 0]), b[2]).mean(), "targets out of reach"),
             (lambda w, b: cross_entropy(network(w, b[0], jnp.sign), b[1]).mean(), "no gradient"),
@@ -80,6 +89,21 @@ def test_a_trial_with_the_edited_program_confirms_the_fault(loss):
     assert found.findings[0].trial.startswith("confirmed") and not found.trials
     assert found.findings[0].place.endswith(f"test_inspection.py:{loss.__code__.co_firstlineno + 1}")
     assert [finding.name for finding in told] == [found.verdict]
+
+
+@pytest.mark.slow
+def test_stop_gradient_is_a_fault_only_where_a_trial_without_it_does_better():
+    def frozen(w, batch):
+        return cross_entropy(network(w, batch[0], jax.lax.stop_gradient), batch[1]).mean()
+
+    assert fl.diagnose(frozen, {**W, "first": W["first"] / 50}, BATCHES, optax.sgd(0.5)).verdict == "no gradient"
+    found = fl.diagnose(
+        frozen,
+        {"first": np.eye(4, 8, dtype=np.float32), "last": 30 * np.eye(8, 3, dtype=np.float32)},
+        BATCHES,
+        optax.sgd(0.01),
+    )
+    assert found.verdict == "nothing wrong" and "no gradient" in [note.name for note in found.notes], str(found)
 
 
 def test_weights_that_are_not_finite_are_a_verdict():

@@ -94,7 +94,8 @@ def causes(found: Diagnosis, training: Training) -> list[Finding]:
 
 def _no_gradient(found: Diagnosis, training: Training) -> list[Finding]:
     left_out = () if training.optimizer is None else training.optimizer.left_out
-    if not (names := [layer.name for layer in found.layers if layer.blocked and layer.name not in left_out]):
+    blocked = [layer.name for layer in found.layers if layer.blocked]
+    if not (names := [name for name in blocked if name not in left_out and name not in training.stopped]):
         return []
     said = f"the loss depends on {listed(names)}, but no gradient reaches them"
     advice = "look for detach, no_grad, stop_gradient, argmax or NumPy after them; freeze them if this is intended"

@@ -71,6 +71,7 @@ class Training:
         is_module = is_torch_module(model) and callable(loss)
         own = self.model = DeviceModel(model, loss, key) if is_module else adapt(model, loss, key)
         self.accumulation, self._key = 1, key
+        self.stopped = frozenset[str]()  # parameters behind a `stop_gradient` that does no harm
         self.loader_size: int | None = getattr(batches, "batch_size", None)
         self.is_shuffled = "Random" in type(getattr(batches, "sampler", None)).__name__
         self.x, self.layers, self.size, self.dtype = own.x, own.layers, own.size, own.dtype

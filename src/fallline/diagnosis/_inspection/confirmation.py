@@ -35,7 +35,8 @@ def confirm(passes: Passes, found: Sign, steps: int, rest: range, held: range) -
         return None
     keeps_meaning = remedy.is_internal or remedy.edit is None and remedy.batches is None  # of the loss
     outcome = None
-    for is_new in (True,) if remedy.rescales else (False, True):
+    starts = (False,) if found.frozen else (False, True)  # new weights would replace what was frozen to be kept
+    for is_new in (True,) if remedy.rescales else starts:
         ends: list[np.ndarray] = []
         for own in (training, cured):
             start = own.begun(layers.renewed(own)) if is_new else own.run
@@ -47,7 +48,8 @@ def confirm(passes: Passes, found: Sign, steps: int, rest: range, held: range) -
             else:
                 ends.append(measurements.losses(own if keeps_meaning else cured, x, held))
         usual, repaired = (Trial(steps, measurements.estimate(a), measurements.gain(a, ends[0])) for a in ends)
-        share = MATTERS if found.is_certain else 3 * REGAINED  # a sign that sound trainings have needs a clear gain
+        # A sign that sound trainings have needs a clear gain. Frozen layers are judged as those without an update.
+        share = MATTERS if found.is_certain or found.frozen else 3 * REGAINED
         gain = repaired.gain
         helps = gain.value > 2 * gain.error and (gain.value >= share * abs(usual.loss.value) or np.isinf(gain.value))
         measure = "the unexplained fraction of the variance" if remedy.rescales else "the loss"

@@ -10,7 +10,7 @@ import numpy as np
 from ...core.models.tensors import arrays_in, map_arrays
 from ..batches import host, like
 from ..result import listed
-from .graph import MOVES, RESHAPES, SAMPLE, Node, Trace, has_parameters, upstream
+from .graph import MOVES, RESHAPES, SAMPLE, Node, Trace, has_parameters, producer, upstream
 from .label_checks import label_offsets, shift_signs
 from .signs import Remedy, Sign, edit_of, sign
 
@@ -44,10 +44,14 @@ def cut_signs(trace: Trace, silent: Collection[str], are_all: bool) -> Iterator[
     reached = set(upstream([trace.loss], lambda node: node.passes_gradient))
     nodes = [*trace.ancestors, *(trace.escapes if are_all else ())]
     cuts = [node for node in nodes if not node.passes_gradient and any(a.passes_gradient for a in node.inputs)]
+
+    def names_behind(cuts: list[Node]) -> list[str]:
+        cut_off = {a.name for a in upstream(cuts) if a.op == "parameter" and a not in reached}
+        return [name for name in silent if name in cut_off]
+
+    stops = [] if are_all else [cut for cut in cuts if cut.op == "stop_gradient"]
     for cut in sorted(cuts, key=lambda node: (node not in trace.ancestors, -node.index)):
-        behind = [node for node in upstream([cut]) if node.op == "parameter" and node.name in silent]
-        cut_off = {a.name for a in behind if a not in reached}
-        if not (names := [name for name in silent if name in cut_off]):
+        if cut in stops or not (names := names_behind([cut])):
             continue
         is_disabled = has_parameters(cut) and cut.op not in ("detach", "data", "stop_gradient")
         why = f"{cut} runs with gradients turned off" if is_disabled else f"{cut} passes none"
@@ -59,10 +63,30 @@ def cut_signs(trace: Trace, silent: Collection[str], are_all: bool) -> Iterator[
         remedy = Remedy(f"without the {cut}", edit_of(trace.nodes, cut, "skip")) if is_removable else None
         yield sign("no gradient", said, advice, cut.where, certain=are_all or not is_disabled, remedy=remedy)
         return
+    if names := names_behind(stops):
+        yield _stopped(trace, [cut for cut in stops if names_behind([cut])], names)
     if are_all and not any(node.op == "parameter" for node in trace.ancestors):
         said = "the loss is not connected with any parameter of the model, so none gets a gradient"
         advice = "do not wrap the output or the loss in a new tensor or Variable, and check which model the loss calls"
         yield sign("no gradient", said, advice, trace.loss.where)
+
+
+def _stopped(trace: Trace, stops: list[Node], names: list[str]) -> Sign:
+    """`stop_gradient` is how JAX freezes a part of a model, so it is a fault only if a trial without it does better.
+
+    Where no layer that learns comes after it, it makes targets. Training those lowers the loss to no purpose.
+    """
+
+    def is_layer(node: Node) -> bool:
+        has_frozen_weights = any(producer(a) in stops and not a.sources for a in node.inputs)
+        return node.passes_gradient and bool(node.sources) and (has_parameters(node) or has_frozen_weights)
+
+    in_model, remedy = set(upstream(filter(is_layer, trace.ancestors))), None
+    if edits := [edit_of(trace.nodes, stop, "skip") for stop in stops if stop in in_model]:
+        remedy = Remedy("without the stop_gradient", edits[0]._replace(further=tuple(a.number for a in edits[1:])))
+    said = f"the loss depends on {listed(names)}, but no gradient reaches them: stop_gradient passes none"
+    advice = "remove it; if they are to stay frozen, say so to the optimizer, as by optax.set_to_zero"
+    return sign("no gradient", said, advice, stops[0].where, certain=False, remedy=remedy)._replace(frozen=tuple(names))
 
 
 def _changed(before: np.ndarray, after: np.ndarray, tolerance: float) -> np.ndarray:

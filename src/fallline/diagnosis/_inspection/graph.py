@@ -45,6 +45,9 @@ MOVES = RESHAPES | {
 }
 """Operations that move or convert entries without computing with them."""
 
+CLAMPS = frozenset({"clamp", "clip", "clamp_min", "clamp_max", "max", "min", "maximum", "minimum"})
+"""Operations that only narrow the range of their operand."""
+
 _EVEN = frozenset({"pow", "square", "integer_pow", "abs", "norm", "linalg_norm", "linalg_vector_norm"})
 _SUMS = frozenset({"mean", "sum", "reduce_sum", "add", "sub", "rsub", "mul", "div", "neg", "sqrt", "log"})
 _LIBRARIES = tuple(
@@ -185,6 +188,32 @@ def producer(node: Node) -> Node:
     return node
 
 
+def unclamped(node: Node) -> Node:
+    """The operation that computed the entries of a node, behind clamps too."""
+    while (node := producer(node)).op in CLAMPS and len(trained := [a for a in node.inputs if a.is_trained]) == 1:
+        node = trained[0]
+    return node
+
+
+def normalizer(node: Node) -> Node | None:
+    """The softmax whose logarithms a node holds, if it does."""
+    source = unclamped(node)
+    if source.op != "log" or not source.inputs:
+        return source if source.op == "log_softmax" else None
+    inner = unclamped(source.inputs[0])
+    if inner.op == "add" and len(arrays := [a for a in inner.inputs if a.size > 1]) == 1:  # a guard against log 0
+        inner = unclamped(arrays[0])
+    return inner if inner.op == "softmax" else None
+
+
+def is_log_likelihood(node: Node) -> bool:
+    """Whether an operation multiplies predicted log probabilities with data of their shape, as a cross entropy does."""
+    if node.op != "mul" or len(node.inputs) != 2 or node.inputs[0].shape != node.inputs[1].shape:
+        return False
+    predictions, other = sorted(node.inputs, key=lambda a: not a.is_trained)
+    return predictions.is_trained and not other.is_trained and normalizer(predictions) is not None
+
+
 def has_parameters(node: Node) -> bool:
     """Whether a parameter is an operand of an operation."""
     return any(producer(parent).op in ("parameter", "unregistered") for parent in node.inputs)
@@ -213,7 +242,7 @@ def keeps_operands(node: Node) -> bool:
     """Whether an operation may be a loss function, so that the checks need its operands."""
     if node.op == "sub":
         return len(node.inputs) == 2 and sum(a.is_trained for a in node.inputs) == 1 and node.size > 1
-    return node.op in LOSSES and node.is_trained
+    return node.op in LOSSES and node.is_trained or is_log_likelihood(node)
 
 
 def first_rows(a: Any) -> Any | None:

@@ -7,14 +7,33 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from .graph import LOSSES, MOVES, RANGES, Comparison, Node, Trace, has_parameters, producer, upstream
+from .graph import (
+    CLAMPS,
+    LOSSES,
+    MOVES,
+    RANGES,
+    Comparison,
+    Node,
+    Trace,
+    has_parameters,
+    is_log_likelihood,
+    normalizer,
+    producer,
+    unclamped,
+    upstream,
+)
 from .signs import Remedy, Sign, edit_of, sign
 
-_BINARY = frozenset({"add", "sub", "mul", "div"} | {op for op, kind in LOSSES.items() if kind == "values"})
+_ENTRYWISE = ("values", "binary logits", "probabilities")  # kinds of loss with one target for each prediction
+_BINARY = frozenset({"add", "sub", "mul", "div"} | {op for op, kind in LOSSES.items() if kind in _ENTRYWISE})
+_PILED = 0.2  # of the logits at one end of their range: a ReLU leaves about half there, and rounding next to none
+_SATURATED = 5.0  # a bound on logits beyond which probabilities are within 1% of 0 or 1: a mask, or a guard
 _ROUNDING = 0.02  # of a sum of probabilities, in bfloat16
 _UNREACHABLE = 0.05  # of the targets' variance: an activation that forces a smaller error does no harm
 _ALIGNED = 0.3  # cosine of a gradient with the way to the targets; that with a mere mask is near 0
-_SELECTING = frozenset({"mul", "gather", "getitem"})
+_FEWEST = 4  # equal logits that are no chance
+_PICKING = frozenset({"gather", "getitem", "take_along_dim"})
+_SELECTING = _PICKING | {"mul"}
 _LINEAR = _SELECTING | MOVES | {"mean", "sum", "reduce_sum", "neg", "div"}
 _NORMALIZING = ("normalize", "cosine_similarity")
 
@@ -26,8 +45,9 @@ def loss_signs(trace: Trace) -> Iterator[Sign]:
     yield from _unbounded(trace)
     yield from _constant_terms(trace)
     yield from _hidden_softmax(trace)
+    yield from _label_axis(trace)
     for comparison in trace.comparisons:
-        for check in (_single_class, _swapped, _logits, _log_probabilities, _reach, _target_range):
+        for check in (_single_class, _swapped, _logits, _cut_off, _log_probabilities, _reach, _target_range):
             if (found := check(trace, comparison)) is not None:
                 yield found
                 break
@@ -169,14 +189,16 @@ def _logits(trace: Trace, comparison: Comparison) -> Sign | None:
     """Logits must be free to take any value."""
     if comparison.kind not in ("logits", "binary logits"):
         return None
-    node, source, values = comparison.node, producer(comparison.predictions), comparison.predicted
-    while source.op in ("clamp", "clip", "clamp_min", "clamp_max") and source.inputs:  # it only narrows the range
-        source = producer(source.inputs[0])
+    node, source, values = comparison.node, unclamped(comparison.predictions), comparison.predicted
     if source.op == "log_softmax" and comparison.kind == "logits":
         return _wrong_axis(trace, comparison, source)  # over the classes, a second one changes nothing
     if source.op in RANGES:
         effect = "classes at 0 get no gradient" if RANGES[source.op][1] > 1 else "the loss cannot approach 0"
         said = f"{node} expects logits, but gets the output of {source}{_range_of(values)}, so {effect}"
+        if source is not producer(comparison.predictions):  # no trial: without the activation the clamp is a fault
+            return sign(
+                "activation before the loss", said, f"remove this {source} and the clamp after it", source.where
+            )
         remedy = Remedy(f"without the {source}", edit_of(trace.nodes, source, "skip"))
         return sign("activation before the loss", said, f"remove this {source}", source.where, remedy=remedy)
     if comparison.kind == "logits" and _are_probabilities(values):
@@ -189,6 +211,60 @@ def _logits(trace: Trace, comparison: Comparison) -> Sign | None:
         said = f"the logits of {node} are cosines{_range_of(values)}, so the loss cannot approach 0"
         return sign("bounded logits", said, "divide them by a temperature, such as 0.05", source.where, certain=False)
     return None
+
+
+def _cut_off(trace: Trace, comparison: Comparison) -> Sign | None:
+    """Logits must not pile up at an end of their range, whichever operation puts them there."""
+    source, values = producer(comparison.predictions), comparison.predicted
+    if comparison.kind not in ("logits", "binary logits") or values is None or values.size < 2:
+        return None
+    if has_parameters(source) or not source.inputs:
+        return None  # a layer whose inputs are 0 repeats its bias
+    for end in (values.min(), values.max()):
+        is_at_end = values == end
+        varies = np.any(is_at_end != is_at_end[0])  # unlike the output of a last layer of zeros
+        count = int(is_at_end.sum())
+        if abs(end) < _SATURATED and count >= max(_PILED * values.size, _FEWEST) and varies:
+            said = f"{comparison.node} expects logits, but {source} cuts {count / values.size:.0%} of them off at "
+            said += f"{end:.3g}, where they get no gradient"
+            is_removable = (
+                source.op in CLAMPS and source.inputs[0].is_trained and source.inputs[0].shape == source.shape
+            )
+            remedy = Remedy(f"without the {source}", edit_of(trace.nodes, source, "skip")) if is_removable else None
+            return sign("activation before the loss", said, f"remove this {source}", source.where, remedy=remedy)
+    return None
+
+
+def _label_axis(trace: Trace) -> Iterator[Sign]:
+    """A cross entropy of one's own must normalize the axis along which the labels pick one entry."""
+    for node in trace.ancestors:
+        predictions = next((a for a in node.inputs if a.is_trained), None)
+        if predictions is None or (source := normalizer(predictions)) is None or source.shape != predictions.shape:
+            continue
+        axes = _axes_of_labels(node, source.shape)
+        if axes and source.axis % len(source.shape) not in axes:
+            said = f"{source} normalizes axis {source.axis} of the shape {source.shape}"
+            said += f", but the labels have the classes along axis {axes[-1]}"
+            edit = edit_of(trace.nodes, source, "last axis")
+            remedy = Remedy("over the classes", edit) if axes[-1] == len(source.shape) - 1 else None
+            yield sign("softmax over the wrong axis", said, "normalize over the classes", source.where, remedy=remedy)
+            return
+
+
+def _axes_of_labels(node: Node, shape: tuple[int, ...]) -> list[int]:
+    """The axes that may be those of the classes, where an operation applies labels to predictions of this shape."""
+    if node.op in _PICKING and len(shape) == 2 and any(not a.is_trained and a.size > 1 for a in node.inputs):
+        return [axis for axis in (0, 1) if node.size == shape[1 - axis]]
+    if not is_log_likelihood(node) or not node.operands:
+        return []
+    labels = node.operands[node.inputs[0].is_trained]
+    if labels is None or labels.shape != shape or labels.min() < 0:
+        return []
+    sums = {axis: labels.sum(axis=axis) for axis, length in enumerate(shape) if length > 1}
+    if not any(np.abs(total - 1).max() < _ROUNDING for total in sums.values()):
+        return []
+    # Labels that are masked sum to 0.
+    return [axis for axis, total in sums.items() if np.minimum(total, np.abs(total - 1)).max() < _ROUNDING]
 
 
 def _wrong_axis(trace: Trace, comparison: Comparison, source: Node) -> Sign | None:

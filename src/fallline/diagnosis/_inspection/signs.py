@@ -12,11 +12,15 @@ SOURCE = "the inspection of one pass"
 
 
 class Edit(NamedTuple):
-    """A change of one operation of the pass. It is the one of its kind with this `number`, from 0."""
+    """A change of one operation of the pass. It is the one of its kind with this `number`, from 0.
+
+    In JAX the operations with the `further` numbers change too.
+    """
 
     op: str
     number: int
     change: Literal["skip", "align", "log_softmax", "last axis"]
+    further: tuple[int, ...] = ()
 
 
 class Remedy(NamedTuple):
@@ -37,11 +41,15 @@ class Remedy(NamedTuple):
 
 
 class Sign(NamedTuple):
-    """A sign that `is_certain` is a fault in any training. Others count if their remedy helps or nothing learns."""
+    """A sign that `is_certain` is a fault in any training. Others count if their remedy helps or nothing learns.
+
+    `frozen` names the parameters that are frozen on purpose if the sign is no fault.
+    """
 
     finding: Finding
     is_certain: bool = True
     remedy: Remedy | None = None
+    frozen: tuple[str, ...] = ()
 
 
 def sign(
