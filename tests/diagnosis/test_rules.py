@@ -25,7 +25,7 @@ from fallline.diagnosis.evidence import (
 from fallline.diagnosis.layers import renewed
 from fallline.diagnosis.measurements import Estimate
 from fallline.diagnosis.rules import findings, suspicions
-from fallline.diagnosis.step_rules import heavy_decay
+from fallline.diagnosis.step_rules import heavy_decay, room_to_speed_up
 
 HIGH, LOW, BATCH = "learning rate too high", "learning rate too low", "batch too small"
 DEAD, DECAY, START = "dead layer", "too much weight decay", "bad initialization"
@@ -206,6 +206,20 @@ def test_the_rate_is_not_blamed_for_a_small_gain_or_where_no_step_was_made():
     assert not judged(losses=(0.4, 0.397, 0.4, 0.397, 0.389))
     found = diagnosis((1, 0.9, 0.99, 0.9, 0.3))
     assert [findings(found, training(is_fresh=a))[0].name for a in (False, True)] == [LOW, "not trained"]
+
+
+@pytest.mark.parametrize(
+    ("losses", "is_held_back"),
+    [
+        ((0.25, 0.21, 0.24, 0.21, 0.1), False),
+        ((0.25, 0.24, 0.25, 0.24, 0.21), False),
+        ((0.25, 0.245, 0.25, 0.245, 0.2), True),
+        ((0.8, 0.75, 0.8, 0.75, 0.4), True),
+    ],
+)
+def test_a_higher_rate_that_only_speeds_up_a_training_well_under_way_is_a_note(losses, is_held_back):
+    assert [finding.name for finding in judged(losses=losses)] == [LOW] * is_held_back
+    assert len(room_to_speed_up(diagnosis(losses))) == (not is_held_back)
 
 
 def test_a_sentence_has_the_gain_that_was_measured_or_what_was_ruled_out():

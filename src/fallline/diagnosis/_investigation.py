@@ -17,6 +17,7 @@ from .examination import Examination
 from .measurements import NotFinite
 from .result import Diagnosis, Finding, Trial
 from .rules import causes, findings, suspicions
+from .step_rules import room_to_speed_up
 from .torch_steps import TorchSteps
 from .training import Stopped, Training
 
@@ -44,6 +45,7 @@ def investigate(
         inspection.run()
         if steps and training.optimizer is not None and inspection.is_finite:
             _confirm(inspection, steps, remedies)
+            training.stopped = frozenset(name for a in inspection.signs if not a.is_certain for name in a.frozen)
         if not inspection.is_finite or not thorough and any(sign.is_certain for sign in inspection.signs):
             found = dataclasses.replace(found, complete=True)
         else:
@@ -115,6 +117,7 @@ def _joined(found: Diagnosis, inspection: Inspection) -> Diagnosis:
         is_open = not causes(found, inspection.training)
         certain = [finding for finding in others if is_open or finding.trial.startswith(CONFIRMED)]
         others = [finding for finding in others if finding not in certain]
+    others += [] if found.findings else room_to_speed_up(found)
     named = {finding.name for finding in certain}
     later = [finding for finding in found.findings if finding.name not in named]
     checked = inspection.checked + ["learning rate, batch size, weight decay and new weights"] * bool(found.trials)

@@ -26,6 +26,7 @@ REGAINED = 0.07  # of the same: a trial gains more where a rate or a batch does 
 LITTLE = 0.25  # of the same: a training that ends with a smaller gain gets all trials (measured)
 LINEAR = 3.0  # times as far down with ten times the rate; 10 where the loss is linear in the step
 PROPORTIONAL = 5.0  # the same ratio, from which on the loss counts as linear in the step: half of the exact 10
+AHEAD = 1 / 3  # of what a training has gained: ten times the rate adds up to a quarter to sound ones (measured)
 HEAVY = 0.2  # weight decay as a penalty, as a part of the loss (measured)
 COSTLY = 0.08  # the same, as a part of what a training that has leveled off has gained (measured)
 LOWER = 0.02  # decrease of the loss along the most negative curvature (measured)

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 import numpy as np
 
 from .evidence import (
+    AHEAD,
     AS_IT_IS,
     COSTLY,
     DEAD,
@@ -32,6 +33,7 @@ from .evidence import (
     UPDATED,
     USUAL_BATCH,
     exceeds,
+    has_learned,
     helps,
     is_learning,
     is_stuck,
@@ -227,23 +229,51 @@ def _present_decay(found: Diagnosis) -> list[Finding]:
     return [Finding("too much weight decay", said, advice, gain.value, MATTERS / 2 * scale_of(found), MEASURED)]
 
 
+def _speedup(found: Diagnosis) -> float:
+    """How many times as far the loss falls with ten times the rate."""
+    start, usual, fast = (found.trials[name].loss.value for name in ("now", AS_IT_IS, FASTER))
+    return (start - fast) / (start - usual) if start > usual else np.inf
+
+
+def _is_under_way(found: Diagnosis) -> bool:
+    """Whether the rate has taken the model most of its way, and does not hold it back now.
+
+    Nearly any sound training falls faster for a while with a higher rate. One that is held back hardly advances, while
+    its loss is still linear in the step.
+    """
+    start, usual, fast = (found.trials[name].loss.value for name in ("now", AS_IT_IS, FASTER))
+    if not has_learned(found, found.loss, found.dependence) or start - fast >= AHEAD * (found.uninformed - start):
+        return False
+    return start - usual >= MATTERS * scale_of(found) or _speedup(found) < PROPORTIONAL
+
+
+def room_to_speed_up(found: Diagnosis) -> list[Finding]:
+    """A note for a sound training that a higher rate would speed up."""
+    if not helps(found, FASTER) or (times := _speedup(found)) < LINEAR or not _is_under_way(found):
+        return []
+    said = f"the training is well under way; ten times the rate would lower the loss {times:.2g} times as fast for now"
+    return [Finding("learning rate could be higher", said, "try three times the rate", times, LINEAR, MEASURED)]
+
+
 def slow(found: Diagnosis) -> list[Finding]:
     """A learning rate that could be far higher."""
     if FASTER not in found.trials:
         return []
     has_slope = found.noise_ratio < np.inf
-    start, usual, fast = (found.trials[name].loss.value for name in ("now", AS_IT_IS, FASTER))
+    start, fast = (found.trials[name].loss.value for name in ("now", FASTER))
     gain, advice = found.trials[FASTER].gain, "raise the learning rate, three to ten times"
     if found.stands_still and helps(found, UPDATED, TRACE):
         gain, least = found.trials[UPDATED].gain, TRACE * scale_of(found)
         said = f"the rate is 0 or next to it, as at the end of a schedule; small steps of Adam lower the loss by {gain}"
         return [Finding("learning rate too low", said, "raise the learning rate", gain.value, least, MEASURED)]
-    times = (start - fast) / (start - usual) if start > usual else np.inf
+    times = _speedup(found)
     if helps(found, FASTEST) and learns(found, trial := found.trials[FASTEST]):
         said = f"the model begins to learn only with {FASTEST}: the loss is then {trial.gain} lower"
         advice, least = "raise the learning rate, thirty to a hundred times", MATTERS * scale_of(found)
         return [Finding("learning rate too low", said, advice, trial.gain.value, least, MEASURED)]
     if gain.value <= (2 if has_slope else 3) * gain.error or times < LINEAR or start - fast <= gain.error:
+        return []
+    if _is_under_way(found):
         return []
     # Any model falls faster to the loss of guessing with a larger rate. That is a cause only if it goes on falling.
     is_far = FASTEST in found.trials and start - found.trials[FASTEST].loss.value >= LINEAR * (start - fast)
