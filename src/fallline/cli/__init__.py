@@ -25,6 +25,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     reproduced, 130 interrupted.
     Results go to stdout; progress and errors, one line each, to stderr.
     """
+    caller = None if arguments is None else (sys.argv, list(sys.path), sys.modules["__main__"])
     arguments = list(sys.argv[1:] if arguments is None else arguments)
     arguments, of_script = _split(arguments)
     debug = "--debug" in arguments
@@ -56,8 +57,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         hint = "" if debug else " (--debug shows where)"
         code = _fail(INTERNAL_ERROR, f"internal error, {type(error).__name__}: {error}{hint}", error, debug)
     finally:
-        warnings.formatwarning = shown
-    if sys.stdout is None:  # without a console
+        if not of_script:
+            warnings.formatwarning = shown
+        elif caller is not None:  # the script has taken its place
+            sys.argv, sys.path[:], sys.modules["__main__"] = caller
+    if sys.stdout is None or of_script:  # without a console, or with the streams of a script
         return code
     try:
         sys.stdout.flush()

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
+import builtins
 import contextlib
 import importlib.abc
 import importlib.util
 import os
-import runpy
 import sys
-import traceback
 from collections.abc import Callable, Generator, Sequence
-from importlib.machinery import ModuleSpec
+from importlib.machinery import ModuleSpec, SourceFileLoader
 from pathlib import Path
 from types import ModuleType
 from typing import Annotated, Any
@@ -18,6 +17,7 @@ from typing import Annotated, Any
 from cyclopts import Parameter
 
 from ..core.errors import InputError
+from ..data.reading import printable
 from ..diagnosis._watch import watch as watching
 from ..report.diagnosis import write_diagnosis
 from ..report.folder import check_folder
@@ -26,7 +26,7 @@ from .app import INTERRUPTED, NOT_CONVERGED, Flag, app
 
 @app.command
 def watch(
-    script: Path,
+    script: str,
     /,
     *arguments: Annotated[str, Parameter(allow_leading_hyphen=True)],
     report: Path | None = None,
@@ -48,45 +48,65 @@ def watch(
     strict
         Exit with 5 if the script succeeds but a fault was found.
     """
-    if not script.is_file():
-        raise InputError("script", str(script), "a Python file")
+    if not os.path.isfile(script):
+        raise InputError("script", script, "a Python file")
     is_first = os.environ.get("RANK", "0") == "0"  # under torchrun
     if report is not None and is_first:
         check_folder(report := report.absolute(), "--report")  # the script may change the working directory
-    seen = watching.watch()
+    process, stderr = os.getpid(), sys.stderr  # it may also fork, and replace or close the streams
+
+    def say(text: str) -> None:
+        with contextlib.suppress(AttributeError, OSError, ValueError):
+            sys.stdout.flush()
+        with contextlib.suppress(OSError, ValueError):
+            print(printable(text), file=stderr, flush=True)
+
+    seen = watching.watch(log=lambda finding: say(f"watch: {finding}"))
     with _after_import("torch", seen.start), contextlib.ExitStack() as stack:
         stack.callback(seen.stop)
         code = _run(script, arguments)
-    sys.stdout.flush()
+    if os.getpid() != process:
+        return code
     if is_first:
-        print(f"\nfallline watch: {seen}", file=sys.stderr)
+        say(f"\nfallline watch: {seen}")
         if report is not None:
-            write_diagnosis(report, seen)
+            say(_write_report(report, seen))
     return code or NOT_CONVERGED * (strict and bool(seen.findings))
 
 
-def _run(script: Path, arguments: Sequence[str]) -> int:
-    """Run a file as `python` does, and return its exit code."""
-    before = sys.argv, list(sys.path)
-    sys.argv = [str(script), *arguments]
-    sys.path.insert(0, str(script.resolve().parent))
+def _write_report(folder: Path, seen: watching.Watch) -> str:
+    """Write the page, into a subfolder if the script has put files of its own there. Returns what to tell the user."""
     try:
-        runpy.run_path(str(script), run_name="__main__")
+        if folder.is_dir() and any(folder.iterdir()):
+            folder /= "watch"
+        write_diagnosis(folder, seen)
+    except (InputError, OSError) as error:  # the exit code stays that of the script
+        return f"\nThe report could not be written: {error}"
+    return f"\nThe report is in {folder / 'index.html'}"
+
+
+def _run(script: str, arguments: Sequence[str]) -> int:
+    """Run a file as `python` does, and return its exit code.
+
+    It stays the main module afterwards, unlike with `runpy`: its threads and exit handlers may pickle its classes.
+    """
+    file, module = os.path.abspath(script), ModuleType("__main__")
+    loader = SourceFileLoader("__main__", file)
+    vars(module).update(__file__=file, __cached__=None, __loader__=loader, __builtins__=builtins)
+    sys.argv, sys.modules["__main__"] = [script, *arguments], module
+    if not sys.flags.safe_path:
+        sys.path[0] = os.path.dirname(os.path.realpath(file))
+    try:
+        exec(compile(loader.get_data(file), file, "exec", dont_inherit=True), vars(module))
     except SystemExit as end:
         if end.code is None or isinstance(end.code, int):
             return end.code or 0
         print(end.code, file=sys.stderr)
         return 1
-    except KeyboardInterrupt:
-        return INTERRUPTED
-    except Exception as error:
-        frames = error.__traceback__
-        while frames is not None and frames.tb_frame.f_code.co_filename != str(script):
-            frames = frames.tb_next
-        traceback.print_exception(type(error), error, frames)
-        return 1
-    finally:
-        sys.argv, sys.path[:] = before
+    except BaseException as error:
+        frames = error.__traceback__ and error.__traceback__.tb_next  # without this function
+        sys.excepthook(type(error), error.with_traceback(frames), frames)
+        return INTERRUPTED if isinstance(error, KeyboardInterrupt) else 1
     return 0
 
 
