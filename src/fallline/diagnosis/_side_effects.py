@@ -22,6 +22,7 @@ from ._inspection.torch_trace import mode, tensors_in
 _MOST_OBJECTS = 50_000  # that are searched for state, nearest first: a data set may be within reach
 _MOST_ITEMS = 1000  # of a container that are searched
 _LONGEST = 1_000_000  # container that is copied
+_LARGEST_ARRAY = 4096  # entries of a NumPy array that is copied: running statistics are small, and data are not
 _MAPPINGS = (dict, collections.OrderedDict, collections.defaultdict, collections.Counter)
 _ASSIGNMENTS = frozenset(
     f"__{name}__" for name in ("setitem", "iadd", "isub", "imul", "itruediv", "idiv", "ipow", "imod", "iand", "ior")
@@ -31,9 +32,9 @@ _ASSIGNMENTS = frozenset(
 class SideEffects(contextlib.ExitStack):
     """A context that restores, at its end, the state within reach of some modules, functions and other `roots`.
 
-    That is containers, generators, and the attributes, closures and global variables of the user's own code. Tensors
-    that are changed in place, and PyTorch's generators, are restored wherever they are kept, if they are used inside
-    `recording`. Objects of other libraries are left alone, since their threads may change them meanwhile.
+    That is containers, generators, small arrays, and the attributes, closures and global variables of the user's own
+    code. Tensors that are changed in place, and PyTorch's generators, are restored wherever they are kept, if they are
+    used inside `recording`. Objects of other libraries are left alone, since their threads may change them.
     """
 
     def __init__(self, *roots: object):
@@ -58,6 +59,8 @@ class SideEffects(contextlib.ExitStack):
             self.callback(setattr, thing.bit_generator, "state", thing.bit_generator.state)
         elif kind is np.random.RandomState:
             self.callback(thing.set_state, thing.get_state(legacy=False))
+        elif kind is np.ndarray and thing.size <= _LARGEST_ARRAY and thing.flags.writeable:
+            self.callback(np.copyto, thing, thing.copy())
         elif kind is random.Random:
             self.callback(thing.setstate, thing.getstate())
         elif kind is tuple:

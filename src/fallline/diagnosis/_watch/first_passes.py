@@ -22,6 +22,7 @@ from .._inspection.torch_trace import Recorder, mode
 from .._side_effects import SideEffects
 
 _PASSES = 3  # backward passes that are inspected: an adversarial training has up to three losses
+_LATER = 8  # models that are inspected when they come later, as in stages or folds; a loop may make one at each step
 _CALLS = 64  # of a model without a backward pass, after which recording is given up
 _SHARDED = ("FSDP", "FullySharded", "DeepSpeed")  # their forward pass changes the state of all processes
 
@@ -75,7 +76,7 @@ class FirstPasses:
 
     def __init__(self) -> None:
         self.trace: Trace | None = None
-        self._left, self._calls_left = _PASSES, _CALLS
+        self._left, self._calls_left, self._models_left = _PASSES, _CALLS, _LATER
         self._recorder: Recorder | None = None
         self._mode: Any = None
         self._calls: list[Call] = []
@@ -87,6 +88,15 @@ class FirstPasses:
     @property
     def is_recording(self) -> bool:
         return self._recorder is not None
+
+    def renew(self, owner: Any) -> bool:
+        """Record further passes if a model that learns first runs after the recorded ones. Returns whether it does."""
+        if self._left > 0 and self._calls_left > 0 or not self._models_left or bare(owner) in self._models:
+            return False
+        if not pytorch().is_grad_enabled() or not any(p.requires_grad for p in owner.parameters()):
+            return False
+        self._left, self._calls_left, self._models_left = _PASSES, _CALLS, self._models_left - 1
+        return True
 
     def begin(self, call: Call, owner: Any) -> None:
         """Note the call of a model, which is `owner` or a part of it."""
@@ -159,9 +169,9 @@ class FirstPasses:
         self._gradient_hooks.close()
         self._remove_mode()
 
-    def stop(self) -> None:
-        """End all recording."""
-        self._left, self._loose = 0, {}
+    def stop(self, *, for_good: bool) -> None:
+        """End the recording of the present models; with `for_good` that of later ones too."""
+        self._left, self._models_left, self._loose = 0, 0 if for_good else self._models_left, {}
         self.drop()
 
     def before_backward(self, loss: Any, is_scaled: bool) -> None:

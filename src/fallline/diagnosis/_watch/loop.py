@@ -45,6 +45,8 @@ class Loop:
         self.steps = [OptimizerSteps(optimizer, True) for optimizer in optimizers]
         self._steps = weakref.WeakKeyDictionary(zip(optimizers, self.steps, strict=True))
         self._models: weakref.WeakSet[Any] = weakref.WeakSet()  # those that were called
+        self._trained: weakref.WeakSet[Any] = weakref.WeakSet()  # those that were called last before a backward pass
+        self._has_new_model = False
         self._epochs: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
         self._loader: weakref.ref[Any] | None = None
         self._batch_sizes, self._epoch = set[int](), 0
@@ -79,7 +81,7 @@ class Loop:
         return has_one_loss and bool(self.losses.values) and self.losses.is_learning()
 
     def failed(self, error: Exception) -> None:
-        self.passes.stop()
+        self.passes.stop(for_good=True)
         self._warn(error)
 
     # ---- forward -----------------------------------------------------------------------------------
@@ -97,7 +99,9 @@ class Loop:
         self._root = module
         self._models.add(module)
         call = Call(module, args, frame.f_locals.get("kwargs") or {})  # global hooks are not given the keywords
-        self.passes.begin(call, self._owners.get(id(bare(module)), module))
+        owner = self._owners.get(id(bare(module)), module)
+        self._has_new_model |= self.passes.renew(owner)
+        self.passes.begin(call, owner)
         if pytorch().is_grad_enabled():
             self._call = call
             self._note("forward")
@@ -126,6 +130,11 @@ class Loop:
         if not is_tensor(loss) or call is None:  # of another model
             return
         self._place = self._place or users_place()
+        if self._has_new_model and call.module not in self._trained:  # else the new one was only evaluated
+            self._add(self.losses.order_signs(True) if self.is_alone else ())
+            self.losses.begin_training(self.is_alone)
+        self._has_new_model = False
+        self._trained.add(call.module)
         is_recorded = self.passes.is_recording
         self.passes.before_backward(loss, self._is_scaled)
         self._add(self.losses.add(loss, call, self.passes.trace, is_recorded))
@@ -280,7 +289,7 @@ class Loop:
 
     def finish(self) -> None:
         """The checks that need the whole run."""
-        self.passes.stop()
+        self.passes.stop(for_good=False)
         self._call = self._unscaled = None
         if not self.counts["step"] and self.counts["backward"] >= _UNSTEPPED[0]:
             self._add(self._unstepped())

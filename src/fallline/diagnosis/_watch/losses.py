@@ -38,7 +38,7 @@ def _targets(loss: Any) -> Any | None:
 
 
 class Losses:
-    """`values` has the loss of each backward pass."""
+    """`values` has the loss of each backward pass. Of several trainings in a row, each is judged by itself."""
 
     def __init__(self) -> None:
         self.values = array.array("d")
@@ -47,6 +47,18 @@ class Losses:
         self._baseline: Baseline | None = None
         self._is_inspected, self._has_classes = False, False
         self._place = ""
+        self._first, self._stalls = 0, list[Sign]()  # where the present training begins, and signs of earlier ones
+
+    def begin_training(self, judges_last: bool) -> None:
+        """The losses from here on are those of another model, which may have another loss function."""
+        self._stalls = list(self.stall_signs()) if judges_last else self._stalls
+        self._first, self._labels, self._place = len(self.values), [], ""
+        self._baseline, self._is_inspected, self._reads_labels = None, False, True
+
+    @property
+    def _present(self) -> np.ndarray:
+        """The losses of the last training."""
+        return np.array(self.values[self._first :])
 
     def inspected(self, trace: Trace) -> None:
         """Learn the loss function from the trace of the first pass."""
@@ -78,7 +90,7 @@ class Losses:
                 self._place = self._place or users_place()
 
     def _failure(self, loss: Any, call: Call | None, weights: dict[str, str], trace: Trace | None) -> Sign:
-        name, place, before = f"pass {len(self.values)}", users_place(), np.abs(self.values[:-1])
+        name, place, before = f"pass {len(self.values)}", users_place(), np.abs(self._present[:-1])
         given = {} if call is None else {f"argument {i} of the model": a for i, a in enumerate(call.args)} | call.kwargs
         for key, thing in {**given, "the targets": _targets(loss)}.items():
             for path, tensor in arrays_in(thing).items():
@@ -124,7 +136,7 @@ class Losses:
 
     def ends(self) -> tuple[float, float]:
         """The mean loss of the first and of the last tenth, but of at most 5 passes at first."""
-        values, tenth = np.asarray(self.values), max(len(self.values) // 10, 1)
+        tenth = max(len(values := self._present) // 10, 1)
         with np.errstate(invalid="ignore", over="ignore"):
             return float(values[: min(tenth, 5)].mean()), float(values[-tenth:].mean())
 
@@ -134,9 +146,9 @@ class Losses:
 
     def _still_falls(self) -> bool:
         """Whether the last quarter of the losses is below the one before, by more than two standard errors."""
-        if (quarter := len(self.values) // 4) < 2:
+        if (quarter := len(values := self._present) // 4) < 2:
             return False
-        before, last = np.reshape(self.values[-2 * quarter :], (2, quarter))
+        before, last = np.reshape(values[-2 * quarter :], (2, quarter))
         error = math.sqrt((before.var(ddof=1) + last.var(ddof=1)) / quarter)
         return bool(before.mean() - last.mean() > max(_FALLING * abs(before.mean()), 2 * error))
 
@@ -152,14 +164,15 @@ class Losses:
 
     def stall_signs(self) -> Iterator[Sign]:
         """A loss that has come to rest at that of guessing, or above it."""
-        chance, quarter = self._chance(), len(self.values) // 4
-        if len(self.values) < _JUDGED or self._has_failed or self.ends()[1] < _AT_CHANCE * chance.high:
+        yield from self._stalls
+        values, chance = self._present, self._chance()
+        if len(values) < _JUDGED or self._has_failed or self.ends()[1] < _AT_CHANCE * chance.high:
             return
-        first, end = self.ends()
+        (first, end), quarter = self.ends(), len(values) // 4
         if not self._has_classes and end > _MOVED * chance.high and not first / _MOVED < end < _MOVED * first:
             return  # as in reinforcement learning
-        before, last = np.mean(self.values[-2 * quarter : -quarter]), np.mean(self.values[-quarter:])
+        before, last = np.mean(values[-2 * quarter : -quarter]), np.mean(values[-quarter:])
         if last > (1 - _FALLING) * before:
-            said = f"after {len(self.values)} passes the loss rests at {last:.3g}"
+            said = f"after {len(values)} passes the loss rests at {last:.3g}"
             said += f"; a constant prediction has {chance.estimate:.3g}"
             yield sign("not learning", said, "run `diagnose`, which tries learning rates, batch sizes and new weights")

@@ -123,7 +123,7 @@ class Watch:
         rows += [("one step", " → ".join(loop.order))] if loop.order else []
         if loop.losses.values:
             rows.append(("loss", "from {:.3g} to {:.3g}".format(*loop.losses.ends())))
-        rates = [steps.rates for steps in loop.steps if steps.count][:4]
+        rates = list(dict.fromkeys(tuple(steps.rates) for steps in loop.steps if steps.count))[:4]
         rows += [("learning rate", "{:.3g} at first, {:.3g} at most, {:.3g} at last".format(*a)) for a in rates]
         rows += [("note", ", in ".join(filter(None, (note.sentence, note.place)))) for note in self.notes]
         checked = "the order of the calls; modes; the rates; numbers that are not finite"
@@ -132,7 +132,7 @@ class Watch:
         rows.append(("checked", checked))
         rows += [("left out", f"a check that failed with {self._failure}")] if self._failure else []
         if self.verdict == "inconclusive" and not self._failure:
-            rows.append(("no all-clear", "no fault was found, but the loss may be that of a constant prediction"))
+            rows.append(("no all-clear", "no fault was found, but the loss does not show that the model learns"))
         return rows + [("cannot be seen", _UNSEEN)] * (not self.findings)
 
     def as_dict(self) -> dict[str, Any]:
