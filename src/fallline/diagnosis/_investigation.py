@@ -113,11 +113,12 @@ def _joined(found: Diagnosis, inspection: Inspection) -> Diagnosis:
     """Faults come first. Uncertain signs explain a training that stalls without another cause; else they are notes."""
     certain = [sign.finding for sign in inspection.signs if sign.is_certain]
     others = [sign.finding for sign in inspection.signs if not sign.is_certain]
-    if found.findings and not certain:
-        is_open = not causes(found, inspection.training)
+    slowness = [] if found.findings else room_to_speed_up(found)  # a confirmed fix explains that too
+    if (found.findings or slowness) and not certain:
+        is_open = bool(found.findings) and not causes(found, inspection.training)
         certain = [finding for finding in others if is_open or finding.trial.startswith(CONFIRMED)]
         others = [finding for finding in others if finding not in certain]
-    others += [] if found.findings else room_to_speed_up(found)
+    others += [] if certain else slowness
     named = {finding.name for finding in certain}
     later = [finding for finding in found.findings if finding.name not in named]
     checked = inspection.checked + ["learning rate, batch size, weight decay and new weights"] * bool(found.trials)
