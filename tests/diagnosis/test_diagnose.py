@@ -167,9 +167,12 @@ def test_what_the_loss_does_not_use_is_not_dead_and_a_new_network_is_no_saddle()
 
 
 @pytest.mark.slow
-def test_nothing_is_wrong_with_a_sound_training(tmp_path):
+def test_nothing_is_wrong_with_a_sound_training_that_scales_its_large_inputs(tmp_path):
+    def dividing(model, batch):
+        return loss(model, (batch[0] / 1000, batch[1]))
+
     model, state = trained(network(), batches())
-    found = fl.diagnose(loss, model, batches(), ADAM, state)
+    found = fl.diagnose(dividing, model, batches(1000 * DIGITS), ADAM, state)
     assert found.verdict == "nothing wrong" and str(found).startswith("nothing wrong")
     write_diagnosis(tmp_path / "report", found)
     assert json.loads((tmp_path / "report" / "diagnosis.json").read_text())["verdict"] == "nothing wrong"
@@ -177,8 +180,8 @@ def test_nothing_is_wrong_with_a_sound_training(tmp_path):
 
 
 @pytest.mark.slow
-def test_units_that_are_copies_are_a_saddle():
-    model, _ = trained(network(4), batches())
+def test_units_that_are_copies_are_a_saddle_and_one_input_in_other_units_is_named():
+    model = network(8)
     first, second, last = model.layers
     doubled = eqx.tree_at(
         lambda m: [a for layer in m.layers for a in (layer.weight, layer.bias)],
@@ -189,8 +192,10 @@ def test_units_that_are_copies_are_a_saddle():
             *(jnp.repeat(last.weight, 2, 1) / 2, last.bias),
         ],
     )
-    found = fl.diagnose(loss, doubled, batches(), steps=0)
-    assert found.verdict == "inconclusive" and found.layers[0].copies == 4 and "unconfirmed, saddle" in str(found)
+    data = batches(DIGITS * np.where(np.arange(64) == 20, 1000, 1).astype(np.float32))
+    found = fl.diagnose(loss, doubled, data, steps=0)
+    assert found.verdict == "inconclusive" and found.layers[0].copies == 8 and "unconfirmed, saddle" in str(found)
+    assert "unconfirmed, badly scaled inputs: batch[0][:, 20]" in str(found)
     constant = jax.tree.map(lambda a: jnp.full_like(a, 0.05) if eqx.is_array(a) else a, network())
     model, state = trained(constant, batches(), epochs=3)
     assert "saddle" in [finding.name for finding in fl.diagnose(loss, model, batches(), ADAM, state).findings]
@@ -229,22 +234,10 @@ def test_a_layer_without_effect_is_named():
 
 
 @pytest.mark.slow
-def test_one_input_in_other_units_is_named():
-    data = batches(DIGITS * np.where(np.arange(64) == 20, 1000, 1).astype(np.float32))
-    found = fl.diagnose(loss, network(), data, steps=0)
-    assert found.verdict == "inconclusive" and "unconfirmed, badly scaled inputs: batch[0][:, 20]" in str(found)
-
-
-@pytest.mark.slow
-def test_large_inputs_are_blamed_only_where_standardizing_them_helps():
-    def dividing(model, batch):
-        return loss(model, (batch[0] / 1000, batch[1]))
-
+def test_large_inputs_are_blamed_where_standardizing_them_helps():
     data = batches(1000 * DIGITS)
     model, state = trained(network(), data)
     assert fl.diagnose(loss, model, data, ADAM, state).verdict == "badly scaled inputs"
-    model, state = trained(network(), batches())
-    assert fl.diagnose(dividing, model, data, ADAM, state).verdict == "nothing wrong"
 
 
 @pytest.mark.slow

@@ -1,6 +1,5 @@
 """`diagnose`, `Monitor`, `certify` and `top_eigenvalues` on modules that are trained as people train the large ones."""
 
-import copy
 import itertools
 import random
 import signal
@@ -53,18 +52,14 @@ def test_images_in_bfloat16():
     assert_diagnosed(resnet().bfloat16(), [{"pixel_values": x, "labels": torch.arange(6) % 3} for x in images])
 
 
-def test_mixed_precision():
+def test_mixed_precision_with_activation_checkpointing():
     def mixed(model, batch):
         with torch.autocast("cpu", torch.bfloat16):
             return loss(model, batch)
 
-    assert_diagnosed(bert(), [sentences() for _ in range(4)], loss=mixed)
-
-
-def test_activation_checkpointing():
     model = gpt2()
     (getattr(model, "activation_checkpointing_enable", None) or model.gradient_checkpointing_enable)()
-    assert_diagnosed(model, [counting(4) for _ in range(4)])
+    assert_diagnosed(model, [counting(4) for _ in range(4)], loss=mixed)
 
 
 def test_an_optimizer_of_the_head_alone():
@@ -232,24 +227,24 @@ def test_the_time_limit_is_kept_to_one_step(monkeypatch):
 # ---- verdicts ----------------------------------------------------------------------------------------
 
 
-def diagnosed(model, batches):
-    optimizer = train(model, batches[:200], torch.optim.AdamW(model.parameters(), 1e-2))
-    return fl.diagnose(loss, model, batches[200:], optimizer)
+def diagnosed(model, batches, steps=20):
+    optimizer = train(model, batches[:100], torch.optim.AdamW(model.parameters(), 1e-2))
+    return fl.diagnose(loss, model, batches[100:], optimizer, steps=steps)
 
 
 def test_a_sound_training_is_cleared():
-    assert diagnosed(gpt2(), [counting() for _ in range(220)]).verdict == "nothing wrong"
+    assert diagnosed(gpt2(), [counting() for _ in range(116)]).verdict == "nothing wrong"
 
 
 def test_a_model_that_has_learned_nothing_is_not_called_sound():
-    """The labels are those of other rows. After 200 steps the loss is log 32, as for a network of zeros."""
-    found = diagnosed(gpt2(), [{**counting(), "labels": counting()["labels"]} for _ in range(220)])
+    """The labels are those of other rows. After 100 steps the loss is log 32, as for a network of zeros."""
+    found = diagnosed(gpt2(), [{**counting(), "labels": counting()["labels"]} for _ in range(116)], 35)
     assert found.loss.value == pytest.approx(np.log(32), rel=0.01)
     assert found.verdict == "labels unrelated to inputs"
 
 
 def test_large_first_weights_are_not_blamed_on_weight_decay():
-    names = [a.name for a in diagnosed(gpt2(initializer_range=3.0), [counting() for _ in range(220)]).findings]
+    names = [a.name for a in diagnosed(gpt2(initializer_range=3.0), [counting() for _ in range(116)]).findings]
     assert names[0] == "bad initialization" and "too much weight decay" not in names
 
 
@@ -341,22 +336,3 @@ def test_monitor_watches_a_module():
     for batch in batches:
         monitor(model, None, batch)
     assert monitor.rows[0]["loss"] == pytest.approx(np.log(2), rel=0.1) and "edge" in monitor.rows[0]
-
-
-def test_the_callback_logs_where_the_trainer_does_and_changes_nothing(tmp_path):
-    pytest.importorskip("accelerate")
-    rows, start, ends = [{name: a[0] for name, a in sentences(1).items()} for _ in range(24)], bert(), []
-    options = {"use_cpu": True, "report_to": [], "save_strategy": "no", "logging_steps": 1, "disable_tqdm": True}
-    for is_watched in (False, True):
-        arguments = transformers.TrainingArguments(tmp_path, max_steps=4, label_smoothing_factor=0.1, **options)
-        trainer = transformers.Trainer(copy.deepcopy(start), arguments, train_dataset=rows)
-        if is_watched:
-            trainer.add_callback(ft.MonitorCallback(trainer))
-        trainer.train()
-        history = trainer.state.log_history
-        ends.append(
-            ([p.tolist() for p in trainer.model.parameters()], [row["loss"] for row in history if "loss" in row])
-        )
-    assert ends[0] == ends[1] and len(ends[0][1]) == 4
-    first = next(row for row in history if "monitor/curvature" in row)
-    assert first["step"] == 2 and first["monitor/loss"] == pytest.approx(np.log(2), rel=0.1) and "monitor/edge" in first

@@ -1,9 +1,12 @@
 """`watch` on real loops: the order of their calls, unchanged results, the command and the callbacks."""
 
+import collections
 import copy
 import json
 import pickle
+import sys
 
+import numpy as np
 import pytest
 
 import fallline as fl
@@ -133,6 +136,90 @@ def test_results_are_the_same_to_the_bit_and_pytorch_is_left_as_it_was():
     assert not nn.modules.module._global_forward_hooks
 
 
+def fit(model, criterion=F.cross_entropy, batches=None, epochs=1):
+    optimizer = torch.optim.Adam(model.parameters(), 0.05)
+    for _ in range(epochs):
+        for x, y in batches or loader():
+            optimizer.zero_grad()
+            criterion(model(x), y).backward()
+            optimizer.step()
+    return optimizer
+
+
+class Stateful(nn.Module):
+    """Each call changes two generators, a queue, two moving averages and a frozen copy of the weights."""
+
+    def __init__(self):
+        super().__init__()
+        self.layer, self.average = nn.Linear(4, 3), nn.Linear(4, 3).requires_grad_(False)
+        self.generator, self.random = torch.Generator().manual_seed(1), np.random.default_rng(1)
+        self.queue, self.center, self.scale = collections.deque(maxlen=4), torch.zeros(4), np.ones(1)
+
+    def forward(self, x):
+        self.queue.append(x.mean(0))
+        self.center.lerp_(torch.stack(list(self.queue)).mean(0), 0.1)
+        self.scale[0] *= self.random.uniform(0.99, 1.01)
+        self.average.weight.data.lerp_(self.layer.weight.data, 0.1)
+        x = self.scale[0] * (x - self.center) + 0.1 * torch.randn(x.shape, generator=self.generator)
+        return self.layer(x) + self.average(x)
+
+
+def test_extra_passes_leave_the_state_that_a_model_keeps_itself():
+    def trained(is_monitored):
+        torch.manual_seed(0)
+        optimizer = fit(model := Stateful())
+        monitor = fl.Monitor(lambda m, b: F.cross_entropy(m(b[0]), b[1]), optimizer)
+        for batch in zip(X.split(128), Y.split(128), strict=True) if is_monitored else ():
+            monitor(model, batch=batch)
+        assert len(monitor.rows) == is_monitored
+        return model(X).tolist()
+
+    with fl.watch() as seen:
+        watched = trained(False)
+    assert watched == trained(False) == trained(True) and not seen.findings
+
+
+@pytest.mark.filterwarnings("ignore:`torch.jit.trace")
+def test_ignored_labels_a_traced_model_and_steps_that_a_scaler_skips_are_sound():
+    model, scaler = network(), torch.amp.GradScaler("cpu", 2.0**22)
+    optimizer = torch.optim.Adam(model.parameters(), 0.05)
+    with fl.watch() as seen:
+        traced = torch.jit.trace(model[0], X[:2])
+        for x, y in [*loader(y=Y.masked_fill(X[:, 3] > 1, 255))] * 3:
+            optimizer.zero_grad()
+            with torch.autocast("cpu", torch.float16):
+                scaler.scale(F.cross_entropy(model(x), y, ignore_index=255)).backward()
+            scaler.unscale_(optimizer)
+            clip(model.parameters(), 1.0)
+            scaler.step(optimizer)
+            scaler.update()
+    assert seen.verdict == "nothing wrong" and seen.steps < 46 and torch.equal(traced(X), model[0](X)), str(seen)
+
+
+@pytest.mark.parametrize(
+    ("criterion", "verdict"),
+    [
+        (lambda z, y: F.l1_loss(z[:, 0], y + 5.0), "not learning"),
+        (lambda z, y: F.mse_loss(z[:, 0], y + 5.0).sqrt(), "inconclusive"),
+    ],
+)
+def test_a_loss_that_falls_only_to_that_of_a_constant_gets_no_all_clear(criterion, verdict):
+    with fl.watch(log=None) as seen:
+        fit(nn.Linear(4, 1), criterion, [(X, Y.flip(0))], epochs=320)
+    assert seen.verdict == verdict and seen.losses[-1] < seen.losses[0] / 3
+
+
+def test_trainings_in_a_row_are_inspected_and_judged_each_by_itself():
+    with fl.watch(log=None) as seen:
+        fit(nn.Linear(4, 1), lambda z, y: F.mse_loss(z[:, 0], y / 100))
+        fit(model := nn.Linear(4, 3), epochs=7)
+        copy.deepcopy(model)(X)
+    assert seen.verdict == "nothing wrong"
+    with seen:
+        fit(network().append(nn.Sigmoid()), lambda z, y: F.cross_entropy(z.clamp(1e-6, 1), y))
+    assert seen.verdict == "activation before the loss" and "sigmoid and the clamp" in str(seen)
+
+
 def test_a_failing_check_gives_one_warning_and_the_training_goes_on(monkeypatch):
     def full(*_):
         raise torch.OutOfMemoryError("CUDA out of memory")
@@ -171,16 +258,51 @@ def test_the_command_runs_a_script_with_its_own_arguments(tmp_path, capsys):
     assert main(["watch", "--strict", str(script), "0"]) == 5 and main(["watch", "absent.py"]) == 2
 
 
-def test_the_callback_of_the_trainer_changes_nothing(tmp_path):
+ENDING = """
+import os, pickle, sys
+class Own: ...
+os.chdir(os.path.dirname(__file__))
+print(os.path.isfile(__file__), sys.path[0] == os.getcwd(), pickle.loads(pickle.dumps(Own)) is Own, flush=True)
+open("page/weights", "w").close()
+sys.excepthook = lambda *error: print("hook", error[2].tb_lineno, file=sys.stderr)
+sys.stdout = open(os.devnull, "w")
+sys.stdout.close()
+1 / 0
+"""
+
+
+def test_the_command_survives_what_a_script_does_to_its_process(tmp_path, capsys, monkeypatch):
+    (tmp_path / "code" / "page").mkdir(parents=True)
+    (tmp_path / "code" / "train.py").write_text(ENDING)
+    monkeypatch.chdir(tmp_path)
+    caller = sys.modules["__main__"], list(sys.path)
+    with monkeypatch.context() as restored:
+        for name in ("stdout", "excepthook"):
+            restored.setattr(sys, name, getattr(sys, name))
+        assert main(["watch", "--report", "code/page", "code/train.py"]) == 1
+    out, err = capsys.readouterr()
+    assert out == "True True True\n" and err.startswith("hook 10\n\nfallline watch: inconclusive")
+    assert (tmp_path / "code/page/watch/index.html").is_file() and caller == (sys.modules["__main__"], sys.path)
+
+
+def test_the_callbacks_of_the_trainer_change_nothing(tmp_path):
+    pytest.importorskip("accelerate")
     rows, start, ends = [{name: a[0] for name, a in sentences(1).items()} for _ in range(48)], bert(), []
-    options = {"use_cpu": True, "report_to": [], "save_strategy": "no", "disable_tqdm": True}
-    arguments = transformers.TrainingArguments(tmp_path, max_steps=5, gradient_accumulation_steps=2, **options)
-    for callbacks in ([], [callback := ft.WatchCallback(tmp_path / "page")]):
-        trainer = transformers.Trainer(copy.deepcopy(start), arguments, train_dataset=rows, callbacks=callbacks)
+    options = {"use_cpu": True, "report_to": [], "save_strategy": "no", "logging_steps": 1, "disable_tqdm": True}
+    options |= {"max_steps": 4, "gradient_accumulation_steps": 2, "label_smoothing_factor": 0.1}
+    arguments, callback = transformers.TrainingArguments(tmp_path, **options), ft.WatchCallback(tmp_path / "page")
+    for is_watched in (False, True):
+        trainer = transformers.Trainer(copy.deepcopy(start), arguments, train_dataset=rows)
+        if is_watched:
+            trainer.add_callback(callback)
+            trainer.add_callback(ft.MonitorCallback(trainer))
         trainer.train()
-        ends.append([p.tolist() for p in trainer.model.parameters()])
-    assert ends[0] == ends[1] and callback.seen.steps == 5 and not callback.seen.findings
+        history = trainer.state.log_history
+        ends.append(([p.tolist() for p in trainer.model.parameters()], [a["loss"] for a in history if "loss" in a]))
+    assert ends[0] == ends[1] and len(ends[0][1]) == callback.seen.steps == 4 and not callback.seen.findings
     assert "backward → clip → step" in (tmp_path / "page" / "index.html").read_text()
+    first = next(row for row in history if "monitor/curvature" in row)
+    assert first["step"] <= 2 and first["monitor/loss"] == pytest.approx(np.log(2), rel=0.1) and "monitor/edge" in first
 
 
 @pytest.mark.filterwarnings("ignore")  # Lightning's advice on workers, and its deprecated calls of PyTorch
