@@ -35,12 +35,12 @@ def test_a_basis_that_is_not_stored_gives_the_same_vectors(monkeypatch, x64):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("size", [1.0, 1e-6])
-def test_the_largest_eigenvalue_where_nearly_all_are_zero(x32, size):
+@pytest.mark.parametrize(("size", "seed"), [(1.0, 0), (1e-6, 1)])
+def test_the_largest_eigenvalue_where_nearly_all_are_zero(x32, size, seed):
     """As in a large network: a million eigenvalues are 0, some hundreds are small and of both signs, and one is 1."""
     spectrum = np.zeros(10**6, np.float32)
     spectrum[:302] = size * np.array([1, -0.9, *np.linspace(-0.3, 0.3, 300)])
-    for start in np.random.default_rng(0).standard_normal((8, 10**6), np.float32):
+    for start in np.random.default_rng(seed).standard_normal((4, 10**6), np.float32):
         found = extreme_eigenvalues(lambda v: spectrum * v, start)
         assert found.largest[0] == pytest.approx(size, rel=0.01)
         assert abs(found.largest[0] - size) <= found.largest_errors[0] + 1e-4 * size

@@ -1,5 +1,6 @@
 """The step of an optimizer as a linear filter: known stability limits, and where runs on a quadratic really explode."""
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
@@ -12,10 +13,8 @@ RATE, BETA = 0.1, 0.9
 
 def measured(update, steps=300):
     """The response after some steps with gradients of size 1."""
-    random, x = np.random.default_rng(0), jnp.ones(50)
-    state = update.init(x)
-    for _ in range(steps):
-        _, state = update.update(jnp.asarray(random.choice([-1.0, 1.0], 50)), state, x)
+    slopes, x = np.random.default_rng(0).choice([-1.0, 1.0], (steps, 50)), jnp.ones(50)
+    state, _ = jax.lax.scan(lambda state, slope: (update.update(slope, state, x)[1], None), update.init(x), slopes)
     return optimizer_response(update, state, x)
 
 
@@ -43,13 +42,14 @@ def test_the_largest_stable_curvature_is_that_of_the_theory(update, limit, x64):
 def test_runs_on_a_quadratic_explode_beyond_it(update, x64):
     found = measured(update)
     limit = float(2 / (found.rates[0] * found.alternating))
-    for curvature, stays in ((0.98 * limit, True), (1.02 * limit, False)):
-        x = jnp.ones(1)
-        state = update.init(x)
-        for _ in range(2000):
-            change, state = update.update(curvature * x, state, x)
-            x = x + change
-        assert (abs(float(x[0])) < 1) == stays
+    curvatures, x = jnp.array([0.98, 1.02]) * limit, jnp.ones(2)
+
+    def step(_, carry):
+        change, state = update.update(curvatures * carry[0], carry[1])
+        return carry[0] + change, state
+
+    x, _ = jax.lax.fori_loop(0, 2000, step, (x, update.init(x)))
+    assert (np.abs(x) < 1).tolist() == [True, False]
 
 
 @pytest.mark.slow
