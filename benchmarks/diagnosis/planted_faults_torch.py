@@ -210,7 +210,7 @@ def diagnosed(task: Task, fault: str, seed: int) -> fl.Diagnosis:
         model.zero_grad()
         loss(model, batch).backward()
         optimizer.step()
-    return fl.diagnose(loss, model, batches[STEPS:], optimizer)
+    return fl.diagnose(loss, model, batches[STEPS:], optimizer, thorough=True)  # the harm needs a measured loss
 
 
 def main() -> None:
