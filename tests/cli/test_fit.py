@@ -48,12 +48,13 @@ def test_a_decay_needs_no_start(run, folder):
 
 @pytest.mark.slow
 def test_a_wave_from_a_bad_start_and_from_many(run, folder):
-    """From one start the fit ends at a worse minimum, and does not claim to be the best."""
+    """From one start the fit ends at a worse minimum, which stands only with --local, and with a warning."""
     x = np.linspace(0, 12, 60)
     write(folder / "wave.csv", "x,y", x, 2 * np.sin(1.7 * x) + np.resize(WAVE, 60))
-    bad = run("fit", "wave.csv", "a*sin(w*x) + c", "--start", "a=1,w=4,c=0")
+    bad = run("fit", "wave.csv", "a*sin(w*x) + c", "--start", "a=1,w=4,c=0", "--local")
     assert "local minimum" in bad.out and "One start was tried: others may lead to a better fit" in bad.out
-    good = run("fit", "wave.csv", "a*sin(w*x) + c", "--lower", "w=0")
+    assert "warning: neighboring residuals are correlated" in bad.out
+    good = run("fit", "wave.csv", "a*sin(w*x) + c", "--start", "a=1,w=4,c=0")
     assert "starts were tried" in good.out and "none to a better one" in good.out
     w = next(line.split()[1] for line in good.out.splitlines() if line.startswith("  w"))
     assert float(w) == pytest.approx(1.7, abs=0.01)

@@ -1,5 +1,6 @@
 """What SciPy's functions take, ours take too. The right values come from SciPy."""
 
+import contextlib
 import math
 
 import jax.numpy as jnp
@@ -101,7 +102,9 @@ def test_an_empty_tuple_means_no_constraints():
 )
 def test_curve_fit_gives_what_scipys_does(options):
     y = np.where(X == 0, np.nan, Y) if "nan_policy" in options else Y
-    ours, theirs = fs.curve_fit(decay, X, y, **options), so.curve_fit(decay, X, y, **options, **EXACT)
+    is_poor = "bounds" in options  # which keep c from its true value
+    with pytest.warns(so.OptimizeWarning, match="Poor fit") if is_poor else contextlib.nullcontext():
+        ours, theirs = fs.curve_fit(decay, X, y, **options), so.curve_fit(decay, X, y, **options, **EXACT)
     np.testing.assert_allclose(ours[0], theirs[0], rtol=1e-6)
     np.testing.assert_allclose(ours[1], theirs[1], rtol=1e-4)
 
@@ -109,7 +112,7 @@ def test_curve_fit_gives_what_scipys_does(options):
 def test_curve_fit_warns_of_what_is_no_minimum_or_not_determined():
     with pytest.warns(so.OptimizeWarning, match="not those of a minimum"):
         fs.curve_fit(lambda x, a: 0 * x + 2 + abs(a - 1) ** 0.5, X, 0 * X, 1.5, absolute_sigma=True)
-    with pytest.warns(so.OptimizeWarning, match="Covariance"):
+    with pytest.warns(so.OptimizeWarning, match="Covariance"), pytest.warns(so.OptimizeWarning, match="Poor fit"):
         values, covariance = fs.curve_fit(lambda x, a, b, c: (a + b) * x + c, X, Y)
     np.testing.assert_allclose([values[0] + values[1], values[2]], np.polyfit(X, Y, 1), rtol=1e-8)
     assert np.isinf(np.diag(covariance)).tolist() == [True, True, False]

@@ -114,7 +114,7 @@ def test_many_fits_end_where_each_does_alone(upper):
     """From this start the fits end at several minima."""
     random = np.random.default_rng(0)
     y = np.sin(random.uniform(1, 3, (50, 1)) * T) + 0.1 * random.normal(size=(50, 40))
-    few, many = (fl.fit("a*sin(w*x)", T, rows, [1.0, 1.5], upper=upper) for rows in (y[:49], y))
+    few, many = (fl.fit("a*sin(w*x)", T, rows, [1.0, 1.5], upper=upper, local=True) for rows in (y[:49], y))
     assert np.ptp(few.r2) > 0.5
     np.testing.assert_allclose(many.values[:49], few.values, rtol=1e-5)
 

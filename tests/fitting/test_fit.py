@@ -86,7 +86,8 @@ def test_constraints_and_fixed_parameters_have_errors():
 @pytest.mark.parametrize(("formula", "known"), [("a*b*x + c", "a*b"), ("(a + b)*x + c", "a + b"), ("a/b*x + c", "a/b")])
 def test_what_the_data_determine_is_named(formula, known):
     fit, right = fl.fit(formula, X, Y, {"a": 1.3, "b": -0.7, "c": 0}), stats.linregress(X, Y)
-    assert fit.warnings == (f"the data do not determine a, b, only {known}",)
+    undetermined, poor = fit.warnings  # a line is no decay
+    assert undetermined == f"the data do not determine a, b, only {known}" and "residuals are correlated" in poor
     np.testing.assert_allclose(fit.derived(known), [right.slope, right.stderr], rtol=1e-5)
     assert fit.derived("a").error == np.inf
 

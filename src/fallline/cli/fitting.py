@@ -43,6 +43,7 @@ def fit(
     start: Values = (),
     lower: Values = (),
     upper: Values = (),
+    local: Flag = False,
     parameters: Values = (),
     time_unit: Literal["seconds", "minutes", "hours", "days", "weeks", "years"] | None = None,
     time_origin: str | None = None,
@@ -71,6 +72,8 @@ def fit(
         Lower bounds of parameters, such as a=0,b=0.
     upper
         Upper bounds of parameters.
+    local
+        Stay at the minimum that --start leads to, even if the fit is poor.
     parameters
         Names that are parameters although they look like a constant or a misspelled column, such as e,X.
     time_unit
@@ -110,7 +113,7 @@ def fit(
     known = Data(inputs, columns.targets, None if errors is None else columns.values[errors])
     if out is not None:
         check_folder(out)
-    found = fit_formula(model, known, given, bounds, progress=False if quiet else "auto")
+    found = fit_formula(model, known, given, bounds, progress=False if quiet else "auto", local=local)
     if found is None:
         got = f"{model.text!r}, which has no finite value for some rows wherever it starts"
         raise InputError(ARGUMENT, got, "a formula that is defined for all rows, or other values by --start")

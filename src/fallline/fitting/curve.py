@@ -64,14 +64,16 @@ class Fit:
         return band.upper - band.value
 
 
-def fit(formula: Formula, data: Data, given: Point, bounds: Bounds, *, progress: bool | str = "auto") -> Fit | None:
-    """Fit the parameters in `bounds` from many starts. Those in `given` start there.
+def fit(
+    formula: Formula, data: Data, given: Point, bounds: Bounds, *, progress: bool | str = "auto", **options: Any
+) -> Fit | None:
+    """Fit the parameters in `bounds` from many starts. Those in `given` start there; `options` are those of `fit`.
 
     Minima that fit worse than a constant are left out. Returns None where the formula has no finite value at any start.
     """
     clock, compiled_before = time.perf_counter(), compile_clock.seconds
     lower, upper = ({name: ends[side] for name, ends in bounds.items()} for side in (0, 1))
-    options: dict[str, Any] = {"sigma": data.sigma, "absolute_sigma": data.sigma is not None, "progress": progress}
+    options |= {"sigma": data.sigma, "absolute_sigma": data.sigma is not None, "progress": progress}
     start = {name: given.get(name) for name in sorted(bounds)}
     try:
         found = fit_model(formula, y=data.targets, p0=start, data=data.inputs, lower=lower, upper=upper, **options)
@@ -90,6 +92,7 @@ def fit(formula: Formula, data: Data, given: Point, bounds: Bounds, *, progress:
         x=found.x,
         measures=measures | {"sum of squares" if data.sigma is None else "χ²": found.chi2},
         uncertainty=None if is_exact else found.uncertainty,
+        warnings=found.warnings,
         seconds=time.perf_counter() - clock,
         compile_seconds=compile_clock.seconds - compiled_before,
     )

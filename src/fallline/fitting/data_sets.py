@@ -14,6 +14,7 @@ from ..core.errors import InputError, check_choice
 from ..core.fit_data import as_days, numbers
 from ..core.inputs import as_numpy
 from ..core.residuals import Residuals
+from ._limited_calls import trial_call
 from .equation import parse_equation
 from .formula import Formula
 from .model import Model, of_formula, of_function
@@ -37,7 +38,8 @@ class DataSet:
             ((name, x),) = self.x.items()
             model = dataclasses.replace(model, function=functools.partial(_of_one_column, model.function, name))
             return dataclasses.replace(self, x=x).residuals(model)
-        return Residuals(model, self.x, self.y, self.sigma, sigma_x=self.sigma_x, **self.options)
+        options = {name: value for name, value in self.options.items() if (name, value is None) != ("loss_scale", True)}
+        return Residuals(model, self.x, self.y, self.sigma, sigma_x=self.sigma_x, **options)
 
     def rows(self, rows: np.ndarray) -> DataSet:
         """The data set of some points."""
@@ -146,15 +148,19 @@ def read(
                 y = left.text if isinstance(left.tree, str) and left.text in columns else _left_side(left, data)
                 if not isinstance(y, str) and errors[0] is not None:
                     errors = _left_errors(left, data, _wide("sigma", _column("sigma", errors[0], data))), errors[1]
-        reader = Reader(tuple(name for name in model.names if name in columns), True)
+        if np.iscomplexobj(_column("y", y, data)):
+            model = _with_imaginary_unit(model, {*columns, *declared})
+        used = [name for name in model.names if name in columns] or _any_input(data, y, reserved)
+        reader = Reader(tuple(used), True)
         found, x = of_formula(model, columns, list(p0) if isinstance(p0, Mapping) else ()), data
     else:
         if x is None or y is None:
             raise InputError("x" if x is None else "y", None, "an array, or the name of a column together with data=")
         names = [x] if isinstance(x, str) else x if isinstance(x, list | tuple) and x and isinstance(x[0], str) else ()
-        found, reader = of_function(model, p0), Reader(tuple(names))
+        reader = Reader(tuple(names))
         x = {name: _column("x", name, data) for name in names} or x
-        reader.is_table = hasattr(x, "columns") and _takes_columns(found, x)
+        reader.is_table = hasattr(x, "columns") and _takes_columns(model, p0, declared, x)
+        found = of_function(model, p0, reader(x), declared)
     x_label = reader.columns[0] if reader.columns else getattr(x, "name", None)
     reader.labels = str(x_label or "x"), y if isinstance(y, str) else str(getattr(y, "name", None) or "y")
     sigma, sigma_x = (_wide(name, _column(name, a, data)) for name, a in zip(("sigma", "sigma_x"), errors, strict=True))
@@ -165,19 +171,42 @@ def read(
     shapes = [np.shape(a) for a in jax.tree.leaves(whole.x) if np.ndim(a)]
     if shapes and whole.y.shape == (*shapes[0], 1) and len(shapes[0]) == 1:  # a table of one column
         whole = dataclasses.replace(whole, y=whole.y[:, 0], sigma=_flat(sigma, whole.y.shape))
+    _check_real(found, whole)
+    if shapes and shapes[0][:1] != whole.y.shape[-1:]:
+        found = dataclasses.replace(found, axis=-1)
     differs = whole.y.ndim == 1 and shapes and (reader.by_name or len(shapes[0]) == 1) and shapes[0] != whole.y.shape
     if differs and (reader.by_name or shape_of(found, np.ones(len(found.names)), whole.x) not in (None, whole.y.shape)):
         raise InputError("y", f"{len(whole.y)} numbers", f"as many as {reader.labels[0]} has, {shapes[0][0]}")
     return found, whole, reader
 
 
+def _with_imaginary_unit(formula: Formula, taken: Collection[str]) -> Formula:
+    """The formula of complex data, in which j, or else i, is the imaginary unit unless the name is taken."""
+    unit = next((name for name in "ji" if name in formula.names and name not in taken), None)
+    return formula if unit is None else formula.substituted(unit, 1j)
+
+
+def _any_input(data: Any, y: Any, reserved: Collection[str]) -> list[str]:
+    """A column of numbers that gives a constant formula its number of points: if possible, not the fitted one."""
+    numeric = [name for name, key in _names(data).items() if np.asarray(data[key]).dtype.kind in "iufM"]
+    return sorted(numeric, key=lambda name: name in reserved or (isinstance(y, str) and name == y))[:1]
+
+
+def _check_real(model: Model, data: DataSet) -> None:
+    """Refuse a formula with complex values for real data."""
+    if model.formula is None or np.iscomplexobj(data.y):
+        return
+    with np.errstate(all="ignore"):
+        values = model.formula(dict.fromkeys(model.formula.names, 1.0), np)
+    if np.iscomplexobj(values):
+        got = f"{model.text!r}, which has complex values, for real data"
+        raise InputError("model", got, "its abs(…), real(…), imag(…) or angle(…), or another name for the parameter j")
+
+
 def shape_of(model: Model, parameters: np.ndarray, x: Any) -> tuple[int, ...] | None:
     """That of the model's values, which for bins are fewer than their edges; None where it fails."""
-    try:
-        with np.errstate(all="ignore"):
-            return np.shape(model(parameters, x))
-    except Exception:  # the fit will name it
-        return None
+    values = trial_call(model, parameters, x)
+    return None if values is None else np.shape(values)
 
 
 def _left_side(left: Formula, data: Any) -> np.ndarray:
@@ -204,11 +233,13 @@ def _flat(sigma: Any, shape: tuple[int, ...]) -> Any:
     return sigma[:, 0] if np.shape(sigma) == shape else sigma
 
 
-def _takes_columns(model: Model, frame: Any) -> bool:
+def _takes_columns(function: Callable[..., Any], p0: Any, declared: Collection[str], frame: Any) -> bool:
     """Whether a function reads a data frame by the names of its columns, and not as a matrix."""
     try:
+        columns = {name: np.ones(len(frame)) for name in frame.columns}
+        model = of_function(function, p0, columns, declared)
         with np.errstate(all="ignore"):
-            model(np.ones(len(model.names)), {name: np.ones(len(frame)) for name in frame.columns})
+            model(np.ones(len(model.names)), columns)
     except Exception:  # the fit will name what else is wrong
         return False
     return True

@@ -25,8 +25,8 @@ def parse_equation(
     use and that is not `reserved` (the standard errors, an index). `parameters` are names that the user has declared as
     such, for example by an initial value: they are never taken for a constant or a misspelled column.
 
-    **Raises:** `InputError` for text that is no formula, for a model without a column or without a parameter, and for a
-    name such as `X` or `bx` beside a column `x`.
+    **Raises:** `InputError` for text that is no formula, for a model without a parameter or, unless it is one constant,
+    without a column, and for a name such as `X` or `bx` beside a column `x`.
     """
     text = unicodedata.normalize("NFC", text)
     equals = next((token for token in tokenize(text, columns) if token.kind == "sign" and token.text == "="), None)
@@ -48,7 +48,9 @@ def parse_equation(
     if len(free) == len(model.names):
         near = [close for name in free for close in difflib.get_close_matches(name, inputs, n=1, cutoff=0.7)]
         hint = f" (did you mean '{near[0]}'?)" if near else ""
-        raise InputError(ARGUMENT, f"{text!r} without a column", f"one of {listed}{hint}")
+        is_constant = isinstance(model.tree, str) and (bool(left.strip()) or len(model.tree) <= 2)  # "line" is none
+        if near or not is_constant:
+            raise InputError(ARGUMENT, f"{text!r} without a column", f"one of {listed}{hint}")
     if not free:
         raise InputError(ARGUMENT, f"{text!r} without a parameter", f"a name that is no column ({listed})")
     if target is None:

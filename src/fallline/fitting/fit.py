@@ -1,6 +1,6 @@
 """`fit`: a model and data in, parameters with their errors out.
 
-It is a thin layer over `Residuals` and the default solver.
+It reads the arguments, and hands over to `single.py`, `many.py` or `shared.py`.
 """
 
 from __future__ import annotations
@@ -16,8 +16,9 @@ from .._engine.problem.specification import full_precision
 from .._engine.solver import DEFAULT_STEPS
 from ..core.constraint_forms import listed
 from ..core.debugging import allows_nonfinite
-from ..core.errors import InputError, check_choice, check_count
+from ..core.errors import InputError, check_choice, check_count, check_flag
 from ..core.progress import check_progress
+from ._shapes import voigt_widths
 from .data_sets import DataSet, groups_of, read, shape_of
 from .formula import Formula
 from .many import Fits, Grouped, Stack, fit_many
@@ -40,7 +41,7 @@ def fit(
     absolute_sigma: bool = False,
     sigma_x: Any = None,
     loss: str = "linear",
-    loss_scale: float = 1.0,
+    loss_scale: float | None = None,
     nan_policy: str = "raise",
     lower: Any = None,
     upper: Any = None,
@@ -48,6 +49,7 @@ def fit(
     constraints: Any = None,
     by: Any = None,
     shared: Collection[str] = (),
+    local: bool = False,
     mesh: jax.sharding.Mesh | None = None,
     steps: int = DEFAULT_STEPS,
     progress: bool | str = "auto",
@@ -60,17 +62,19 @@ def fit(
       Several inputs are a tuple. Dates count as days since the earliest. If `y` has more axes than the model returns,
       each of its rows is fitted on its own.
     - `p0`: initial values by name, or in the order of the parameters. Missing ones are searched for, and so are all if
-      the fit from the given ones fails. For many fits an initial value may be an array with one number for each.
+      the residuals show that the fit from the given ones is poor. For many fits an initial value may be an array with
+      one number for each.
     - `data`: a data frame, or a dictionary of columns.
     - `sigma`, `absolute_sigma`, `sigma_x`, `loss`, `loss_scale`, `nan_policy`: as for `Residuals`: uncertainties of y
       or their covariance matrix, uncertainties of x, a robust loss or `"poisson"` for counts, and `"omit"` for missing
-      values.
+      values. By default `loss_scale` is estimated from the residuals, or is 1 for absolute errors.
     - `lower`, `upper`: bounds by name, in the order of the parameters, or one for all.
     - `fixed`: values by name of parameters that are not fitted, or the names of those that keep their initial value.
     - `constraints`: texts such as `"a + c = 1"` or `"k <= 2*a"`; functions of parameters by name that should be 0; or
       SciPy's constraints on the vector of parameters. One, or a list.
     - `by`: a label for each point, or the names of such columns: each group is fitted on its own.
     - `shared`: parameters that all groups have in common. The groups are then one global fit.
+    - `local`: whether to stay at the minimum that `p0` leads to, even if the fit is poor.
     - `mesh`: JAX's devices, over which many fits are distributed.
     - `steps`: the step limit; `progress`: a bar on stderr, by default in a terminal.
 
@@ -93,6 +97,7 @@ def fit(
     """
     check_count("steps", steps, 0)
     check_progress(progress)
+    check_flag("local", local)
     fixed, shared = _named("fixed", fixed), _named("shared", shared)
     if mesh is not None and not isinstance(mesh, jax.sharding.Mesh):  # pyright: ignore[reportUnnecessaryIsInstance]
         raise InputError("mesh", type(mesh).__name__, "a jax.sharding.Mesh, or None")
@@ -103,6 +108,7 @@ def fit(
         options = {"absolute_sigma": absolute_sigma, "loss": loss, "loss_scale": loss_scale, "nan_policy": nan_policy}
         whole = dataclasses.replace(whole, options=options)
         task = _task(function, p0, lower, upper, fixed, constraints, steps, reader)
+        task = dataclasses.replace(task, is_local=local)
         for name in shared:
             check_choice("shared", name, function.names)
         if by is not None:
@@ -134,6 +140,8 @@ def _task(model: Any, p0: Any, lower: Any, upper: Any, fixed: Any, constraints: 
     low, high = model.vector("lower", lower, -np.inf), model.vector("upper", upper, np.inf)
     if np.isinf(start).any() or low.ndim > 1 or high.ndim > 1:
         raise InputError("p0" if np.isinf(start).any() else "lower and upper", "other values", "one finite number each")
+    for name in voigt_widths(model.formula.tree).intersection(model.names) if model.formula else ():
+        low[model.names.index(name)] = max(low[model.names.index(name)], 0)
     for name, least, most in zip(model.names, low, high, strict=True):
         if not least <= most:
             raise InputError("upper", f"{name}={most:g}", f"at least its lower bound, {least:g}")

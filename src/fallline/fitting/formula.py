@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from .formula_functions import FUNCTIONS, Tree, evaluate, names_in
-from .formula_parser import read_tree
+from .formula_parser import read_terms
 from .formula_tokens import ARGUMENT
 
 __all__ = ["ARGUMENT", "FUNCTIONS", "Formula", "Tree", "parse"]
@@ -22,15 +22,22 @@ _ANY_UNITS = 1e-3  # the weight of a rule of units that another one may overrule
 
 @dataclasses.dataclass(frozen=True)
 class Formula:
-    """A formula, and the names in it, in their order."""
+    """A formula, the names in it in their order, and the text and the tree of each term of its outermost sum."""
 
     text: str
     tree: Tree
     names: tuple[str, ...]
+    terms: tuple[tuple[str, Tree], ...] = dataclasses.field(default=(), compare=False, repr=False)
 
     def __call__(self, values: Mapping[str, Any], xp: ModuleType = jnp) -> Any:
         """The value where each name has that value; `xp` is `jax.numpy` or `numpy`."""
         return evaluate(self.tree, values, xp)
+
+    def substituted(self, name: str, value: Tree) -> Formula:
+        """The formula with a number or a tree in the place of a name."""
+        tree = _substituted(self.tree, name, value)
+        terms = tuple((text, _substituted(term, name, value)) for text, term in self.terms)
+        return Formula(self.text, tree, names_in(tree), terms)
 
     def linear(self, names: Sequence[str]) -> list[str]:
         """Some of these names in which together the formula is linear: `a` and `c` of `a*exp(-b*x) + c`."""
@@ -65,8 +72,14 @@ def parse(text: str, columns: Sequence[str] = (), parameters: Collection[str] = 
     **Raises:** `InputError` for text that is no formula or has two readings, and for unknown functions.
     """
     text = unicodedata.normalize("NFC", text).strip()
-    tree = read_tree(text, columns, parameters)
-    return Formula(text, tree, names_in(tree))
+    tree, terms = read_terms(text, columns, parameters)
+    return Formula(text, tree, names_in(tree), tuple(terms))
+
+
+def _substituted(tree: Tree, name: str, value: Tree) -> Tree:
+    if isinstance(tree, tuple):
+        return (tree[0], *(_substituted(part, name, value) for part in tree[1:]))
+    return value if tree == name else tree
 
 
 def _products(tree: Tree) -> tuple[frozenset[str], frozenset[frozenset[str]]]:
@@ -104,11 +117,11 @@ def _units(tree: Tree, known: Mapping[str, np.ndarray], rules: list[np.ndarray])
             return units[0] / 2
         case "cbrt":
             return units[0] / 3
-        case "sign" | "heaviside":
+        case "sign" | "heaviside" | "angle":
             pass
         case "arctan2":
             rules.append(units[0] - units[1])
-        case "abs" | "radians" | "degrees":
+        case "abs" | "real" | "imag" | "radians" | "degrees":
             return units[0]
         case "^" if isinstance(parts[1], int | float):
             return units[0] * parts[1]
@@ -116,5 +129,5 @@ def _units(tree: Tree, known: Mapping[str, np.ndarray], rules: list[np.ndarray])
             rules.append(_ANY_UNITS * units[0])  # the logarithm of 5 m is allowed: other units only add a constant
             rules += units[1:]
         case _:
-            rules.append(units[0])
+            rules += units
     return nothing

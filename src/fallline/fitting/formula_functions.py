@@ -14,7 +14,7 @@ import numpy as np
 from jax.scipy import special as jax_special
 from scipy import special
 
-__all__ = ["FUNCTIONS", "TWO_ARGUMENTS", "Tree", "evaluate", "names_in"]
+__all__ = ["FUNCTIONS", "TWO_ARGUMENTS", "Tree", "evaluate", "names_in", "operators_in"]
 
 Tree = Any
 
@@ -25,7 +25,7 @@ FUNCTIONS = {
     **{name: name for name in ("exp", "log", "log10", "log2", "sqrt", "abs", "expm1", "log1p", "cbrt", "square")},
     **{name: name for name in ("sin", "cos", "tan", "arcsin", "arccos", "arctan", "sinh", "cosh", "tanh")},
     **{name: name for name in ("arcsinh", "arccosh", "arctanh", "radians", "degrees", "sign", "heaviside")},
-    **{name: name for name in (*_SPECIAL, *TWO_ARGUMENTS)},
+    **{name: name for name in (*_SPECIAL, *TWO_ARGUMENTS, "real", "imag", "angle")},
     **{f"a{name}": f"arc{name}" for name in ("sin", "cos", "tan", "sinh", "cosh", "tanh", "tan2")},
     **{"ln": "log", "lg": "log10", "fabs": "abs", "pow": "power", "max": "maximum", "min": "minimum"},
     **{"lgamma": "gammaln", "sigmoid": "expit", "deg2rad": "radians", "rad2deg": "degrees"},
@@ -48,9 +48,16 @@ def evaluate(tree: Tree, values: Mapping[str, Any], xp: ModuleType) -> Any:
         return _OPERATORS[name](*arguments)
     if name == "heaviside":
         return xp.heaviside(arguments[0], 0.5)
+    if name == "voigt":  # the Voigt function H(a, u) = Re w(u + ia) of the Faddeeva function w
+        return xp.real((special if xp is np else jax_special).wofz(arguments[0] + 1j * arguments[1]))
     if name in _SPECIAL:
         return getattr(special if xp is np else jax_special, name)(*arguments)
     return getattr(xp, name)(*arguments)
+
+
+def operators_in(tree: Tree) -> set[str]:
+    """The operators and functions in a tree."""
+    return {tree[0]}.union(*map(operators_in, tree[1:])) if isinstance(tree, tuple) else set()
 
 
 def names_in(tree: Tree) -> tuple[str, ...]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import inspect
 import math
 import re
 from collections.abc import Collection, Sequence
@@ -11,10 +12,11 @@ import numpy as np
 
 from ..core.errors import InputError
 from ..data.names import spellings
+from ._shapes import SHAPES
 from .formula_functions import FUNCTIONS, TWO_ARGUMENTS, Tree, evaluate
 from .formula_tokens import ARGUMENT, Token, tokenize
 
-__all__ = ["read_tree"]
+__all__ = ["read_terms", "read_tree"]
 
 _BRACKETS = {"(": ")", "[": "]", "{": "}"}
 _PI = ("pi", "Pi", "PI", "π")
@@ -25,6 +27,11 @@ _RESERVED = re.compile(r"exp|ln|log(2|10)?|sqrt|abs|erf|(a|arc)?(sin|cos|tan)|(s
 
 def read_tree(text: str, columns: Sequence[str], parameters: Collection[str]) -> Tree:
     """The tree of a formula without `=`."""
+    return read_terms(text, columns, parameters)[0]
+
+
+def read_terms(text: str, columns: Sequence[str], parameters: Collection[str]) -> tuple[Tree, list[tuple[str, Tree]]]:
+    """The tree of a formula without `=`, and the text and the tree of each term of its outermost sum."""
     parser = _Parser(text, columns, parameters)
     try:
         tree = parser.whole()
@@ -33,7 +40,7 @@ def read_tree(text: str, columns: Sequence[str], parameters: Collection[str]) ->
             tree = parser.whole()
     except RecursionError:
         raise InputError(ARGUMENT, f"{len(text)} characters", "a formula with fewer brackets in each other") from None
-    return tree
+    return tree, parser.terms
 
 
 class _Parser:
@@ -44,6 +51,7 @@ class _Parser:
         self.columns, self.parameters, self.euler = spellings(columns), parameters, euler
         self.free: list[str] = []  # each use of a name that is neither a column nor a declared parameter
         self.powers_of_e: list[Tree] = []
+        self.terms: list[tuple[str, Tree]] = []  # of the sum that was read last, which in the end is the outermost
         self.exponent_end = -1  # the token after the last exponent that stood without brackets
 
     @property
@@ -82,10 +90,20 @@ class _Parser:
         return tree
 
     def sum(self) -> Tree:
-        left = self.product()
+        left, text = self.term()
+        terms = [(text, left)]
         while operator := self.take("+", "-"):
-            left = self.joined(operator, left, self.product())
+            right, text = self.term()
+            terms.append((text, right) if operator == "+" else (f"-{text}", self.joined("*", -1, right)))
+            left = self.joined(operator, left, right)
+        self.terms = terms
         return left
+
+    def term(self) -> tuple[Tree, str]:
+        """A product, and its text as it was typed."""
+        start = self.next.start
+        tree = self.product()
+        return tree, self.text[start : self.tokens[self.at - 1].end]
 
     def product(self) -> Tree:
         left, operator = self.signed(), "*"
@@ -141,23 +159,34 @@ class _Parser:
         if self.take("√"):
             return self.joined("sqrt", self.single())
         if token.kind == "number":
-            return self.number()
+            value = self.number()
+            return 1j * value if self.takes_imaginary_unit() else value
         if token.kind not in ("name", "qualified", "column"):
             raise self.error("a number, a name or a bracket")
         following = self.tokens[self.at + 1]
         if token.kind != "column" and following.kind == "sign" and following.text in _BRACKETS:
             if token.text.lower() in FUNCTIONS:
                 return self.call(FUNCTIONS[token.text.lower()])
+            if token.text.lower() in SHAPES and token.text not in self.columns:
+                return self.shape(token.text.lower())
             if token.text.lower() == "pi" and self.tokens[self.at + 2].text == ")":  # a spreadsheet's PI()
                 self.at += 3
                 return math.pi
             if not self.is_factor():
-                near = difflib.get_close_matches(token.text.lower(), FUNCTIONS, n=1)
+                known = [*FUNCTIONS, *SHAPES]
+                near = difflib.get_close_matches(token.text.lower(), known, n=1)
                 hint = f" (did you mean {near[0]}?)" if near else ""
-                raise self.error(
-                    f"an operator before the bracket, or one of the functions {', '.join(FUNCTIONS)}{hint}"
-                )
+                raise self.error(f"an operator before the bracket, or one of the functions {', '.join(known)}{hint}")
         return self.name()
+
+    def takes_imaginary_unit(self) -> bool:
+        """Read the j of `2j`, unless it is a column or a declared parameter."""
+        token = self.next
+        is_attached = token.kind == "name" and token.start == self.tokens[self.at - 1].end
+        if not is_attached or token.text != "j" or "j" in self.columns or "j" in self.parameters:
+            return False
+        self.at += 1
+        return True
 
     def is_factor(self) -> bool:
         """Whether the name before a bracket is a factor, as in `a(x - b)`, rather than a function, as in `f(x)`."""
@@ -200,13 +229,25 @@ class _Parser:
         self.at += 1
         return _plain(value)
 
-    def call(self, function: str) -> Tree:
-        start, bracket = self.at, self.tokens[self.at + 1].text
+    def arguments(self) -> list[Tree]:
+        """Read the name of a function and its arguments."""
+        bracket = self.tokens[self.at + 1].text
         self.at += 2
         arguments = [self.sum()]
         while self.take(","):
             arguments.append(self.sum())
-        self.closed(arguments, _BRACKETS[bracket])
+        return self.closed(arguments, _BRACKETS[bracket])
+
+    def shape(self, name: str) -> Tree:
+        start, arguments = self.at, self.arguments()
+        wanted = inspect.signature(SHAPES[name]).parameters
+        if len(arguments) != len(wanted):
+            self.at = start
+            raise self.error(f"{len(wanted)} arguments, not {len(arguments)}: {name}({', '.join(wanted)})")
+        return SHAPES[name](*arguments)
+
+    def call(self, function: str) -> Tree:
+        start, arguments = self.at, self.arguments()
         count = 2 if function in TWO_ARGUMENTS else 1
         if len(arguments) != count and not (function in ("maximum", "minimum") and len(arguments) > count):
             self.at = start

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
@@ -14,12 +14,15 @@ import numpy as np
 
 from ..core.certificate import Verdict
 from ..core.errors import InputError
+from ..core.losses import deviance_residuals
 from ..core.progress import Bar, interruptible
 from ..core.result import Quality, Result
+from ._residual_checks import Checks, Series
+from ._search.symmetry import plainest
 from .data_sets import DataSet
-from .result import Fit
+from .result import Fit, pickled_by_value
 from .single import Task, fit_one, searched
-from .vectorized import Batch, Block, batch_for
+from .vectorized import Batch, Block, Ends, batch_for
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -29,6 +32,8 @@ __all__ = ["Fits", "Grouped", "Stack", "fit_many"]
 _MANY = 50  # data sets from which compiling a batch pays; it takes the same steps
 _BLOCK_POINTS = 4_000_000  # of the data sets that are in memory as one block
 _SAMPLED = 12  # data sets that are searched for the starts of all
+_PATIENCE = 12  # searches in a row without a gain, after which the suspect fits are put down to the model
+_CHECKED_POINTS = 100_000  # whose residuals are tested at once, in the processor's cache
 _UNSTARTED = "interrupted"
 
 
@@ -104,8 +109,8 @@ class Fits(Result):
 
     `x` (or `params`) and `errors` have an array for each name; `values` and `covariance` have the parameters on their
     last axes. `status` is how each fit has ended, in words: "bad input" where its data cannot be fitted, and `reasons`
-    then says why, by label. `verdict` is that of its certificate. `success`, `chi2`, `r2`, `points` and `omitted` are
-    those of `Fit`.
+    then says why, by label; it also has the warnings on poor fits. `verdict` is that of its certificate. `success`,
+    `chi2`, `r2`, `points` and `omitted` are those of `Fit`.
     """
 
     def __init__(self, task: Task, sets: Grouped | Stack):
@@ -116,6 +121,9 @@ class Fits(Result):
         self.points, self.omitted = np.zeros(count, int), np.zeros(count, int)
         self.status, self.verdict = np.full(count, _UNSTARTED, object), np.full(count, None, object)
         self.reasons: dict[Any, str] = {}
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return pickled_by_value(self, vars(self))
 
     def _shaped(self) -> Fits:
         for name in ("values", "covariance", "chi2", "r2", "points", "omitted", "status", "verdict"):
@@ -143,7 +151,11 @@ class Fits(Result):
     def warnings(self) -> tuple[str, ...]:
         """The first warnings about single fits, each with its label."""
         said = [f"{label!r}: {reason}" for label, reason in list(self.reasons.items())[:5]]
-        return (*said, *[f"and {len(self.reasons) - 5} more, in `reasons`"] * (len(self.reasons) > 5))
+        return (
+            *self._task.model.warnings,
+            *said,
+            *[f"and {len(self.reasons) - 5} more, in `reasons`"] * (len(self.reasons) > 5),
+        )
 
     @property
     def quality(self) -> Quality | None:
@@ -166,7 +178,7 @@ class Fits(Result):
             raise KeyError(label)
         start = self.values.reshape(len(self), -1)[i]
         with jax.enable_x64(True):
-            return fit_one(dataclasses.replace(self._task, start=start), self._sets[i])
+            return fit_one(dataclasses.replace(self._task, start=start, is_local=True), self._sets[i])
 
     def to_frame(self) -> pd.DataFrame:
         """A table with a row for each fit: parameters, their errors, χ², R², points, status and verdict."""
@@ -192,26 +204,50 @@ class Fits(Result):
 
 
 def fit_many(task: Task, sets: Grouped | Stack, mesh: Any, progress: bool | str) -> Fits:
-    """All fits: in compiled batches where that is possible and pays, and the rest one by one. Ctrl-C keeps the done."""
+    """All fits: in compiled batches where that is possible and pays, and the rest one by one. Ctrl-C keeps the done.
+
+    As for a single fit, a search follows where the residuals are suspect.
+    """
     fits, done = Fits(task, sets), 0
     candidates = _candidates(task, sets) if len(sets) >= _MANY or mesh is not None else None
     batch = None if candidates is None else _batch(task, sets, candidates[0], mesh)
     size = max(1, _BLOCK_POINTS // int(sets.lengths.max()))
+    is_suspect = np.zeros(len(sets), bool)
     with interruptible() as interrupted, closing(Bar("fits", len(sets), progress)) as bar:
         for first in range(0, len(sets), size):
             left = np.arange(first, min(first + size, len(sets)))
             if batch is not None and candidates is not None and not interrupted():
                 with np.errstate(all="ignore"):
-                    done, left = done + len(left), _in_batch(fits, batch, sets, left, candidates)
+                    done, left = done + len(left), _in_batch(fits, batch, sets, left, candidates, is_suspect)
                 done -= len(left)
             for i in left:
                 bar.update(done := done + 1, "")
                 if not interrupted():
                     _alone(fits, task.member(int(i)), sets, int(i))
             bar.update(done, "")
+        _search_suspects(fits, task, sets, np.flatnonzero(is_suspect), interrupted)
     if np.all(fits.status == "bad input"):
         fit_one(task.member(0), sets[0])  # raises the error that all have
     return fits._shaped()  # pyright: ignore[reportPrivateUsage]
+
+
+def _search_suspects(
+    fits: Fits, task: Task, sets: Grouped | Stack, suspects: np.ndarray, interrupted: Callable[[], bool]
+) -> None:
+    """Fit the suspect members of the batches alone, the worst first, for as long as that finds lower minima.
+
+    Those with a warning have a turn of their own, so that data sets of mere noise do not use it up.
+    """
+    suspects = suspects[np.argsort(fits.r2[suspects], kind="stable")]
+    is_poor = np.array([sets.labels[i] in fits.reasons for i in suspects], bool)
+    for turn in (suspects[is_poor], suspects[~is_poor]):
+        fruitless = 0
+        for i in turn.tolist():
+            if fruitless == _PATIENCE or interrupted():
+                break
+            before = fits.chi2[i]
+            _alone(fits, dataclasses.replace(task, start=fits.values[i].copy()), sets, i)
+            fruitless = 0 if fits.chi2[i] < 0.999 * before else fruitless + 1
 
 
 def _alone(fits: Fits, task: Task, sets: Grouped | Stack, i: int) -> None:
@@ -225,7 +261,9 @@ def _alone(fits: Fits, task: Task, sets: Grouped | Stack, i: int) -> None:
     fits.values[i], fits.covariance[i], fits.status[i] = found.values, found.covariance, found.status.name
     fits.chi2[i], fits.r2[i], fits.points[i], fits.omitted[i] = found.chi2, found.r2, found.points, found.omitted
     fits.verdict[i] = found.certificate and found.certificate.verdict
-    if said := found.warnings or (() if found.success else (str(found.status),)):
+    fits.reasons.pop(sets.labels[i], None)
+    warnings = [warning for warning in found.warnings if warning not in task.model.warnings]
+    if said := warnings or (() if found.success else (str(found.status),)):
         fits.reasons[sets.labels[i]] = "; ".join(said)
 
 
@@ -236,7 +274,8 @@ def _candidates(task: Task, sets: Grouped | Stack) -> np.ndarray | None:
     found = []
     for i in np.unique(np.linspace(0, len(sets) - 1, _SAMPLED).astype(int)).tolist():
         try:
-            found += [group[0] for group in searched(task, sets[i].residuals(task.model), task.member(i).start)[:1]]
+            member = task.member(i)
+            found += [group[0] for group in searched(member, sets[i].residuals(task.model), member.start)[:1]]
         except InputError:
             continue
     return np.array(found) if found else None
@@ -256,8 +295,10 @@ def _has_gaps(x: Any) -> bool:
     return not all(np.isfinite(np.sum(np.ma.filled(a * 1.0, np.nan))) for a in jax.tree.leaves(x))
 
 
-def _in_batch(fits: Fits, batch: Batch, sets: Grouped | Stack, which: np.ndarray, candidates: np.ndarray) -> np.ndarray:
-    """Fit consecutive data sets together; returns those that are left."""
+def _in_batch(
+    fits: Fits, batch: Batch, sets: Grouped | Stack, which: np.ndarray, candidates: np.ndarray, is_suspect: np.ndarray
+) -> np.ndarray:
+    """Fit consecutive data sets together, and mark the suspect ones; returns those that are left."""
     data, exists = sets.some(which)
     task, options = batch.task, data.options
     block, usable = _block(data, exists)
@@ -267,13 +308,13 @@ def _in_batch(fits: Fits, batch: Batch, sets: Grouped | Stack, which: np.ndarray
     if len(starts) > 1:
         values = np.nan_to_num([batch.normal(block, every, start).value for start in starts], nan=np.inf)
         starts = [np.array(starts)[np.argmin(values, axis=0), every]]
-    ends = batch.solve(block, starts[0])
+    ends = _with_plain_signs(task, block, batch.solve(block, starts[0]), given)
     points = np.broadcast_to(block.y.shape[1] if block.weights is None else block.weights.sum(axis=1), len(which))
     freedom = points - np.isfinite(np.einsum("kii->ki", ends.inverse)).sum(axis=1)
     good = ends.is_minimum & usable & (freedom > 0)
-    if len(candidates) > 1 and good.any():  # one that fits much worse than the others may be at a side minimum
+    if good.any() and not task.is_local:  # one that fits much worse than the others may be at a side minimum
         misfit = ends.chi2 / freedom
-        good &= misfit <= 5 * np.median(misfit[good])
+        is_suspect[which] = good & (misfit > 5 * np.median(misfit[good]))
     variance = (
         1.0 if options["absolute_sigma"] or options["loss"] == "poisson" else (ends.chi2 / freedom)[good, None, None]
     )
@@ -285,11 +326,61 @@ def _in_batch(fits: Fits, batch: Batch, sets: Grouped | Stack, which: np.ndarray
     )
     fits.points[done], fits.omitted[done] = points[good], (sets.lengths[which] - points)[good]
     fits.status[done], fits.verdict[done] = "converged", Verdict.LOCAL_MINIMUM
+    squares, trivial = ends.chi2, _trivial(block)
     if options["loss"] == "poisson":
         plain = dataclasses.replace(batch, problem=batch.problem.replaced(loss="linear"))
-        ends = ends._replace(chi2=2 * plain.normal(block, every, ends.values).value)
-    fits.r2[done] = (1 - ends.chi2 / _trivial(block))[good]
+        squares = 2 * plain.normal(block, every, ends.values).value
+    fits.r2[done] = (1 - squares / trivial)[good]
+    for rows, checks in _checked(batch, block, ends, every[good], points, trivial):
+        is_suspect[which[rows]] |= checks.is_suspect & (not task.is_local)
+        for row in np.flatnonzero(checks.is_poor).tolist():
+            fits.reasons[sets.labels[int(which[rows[row]])]] = "; ".join(checks.judgment(row).warnings)
     return which[~good]
+
+
+def _with_plain_signs(task: Task, block: Block, ends: Ends, starts: np.ndarray) -> Ends:
+    """The ends with the signs that a single fit has. Fits with the same signs have the same symmetry."""
+    is_wrong = (ends.values * np.nan_to_num(starts, nan=1.0) < 0) & ends.is_minimum[:, None]
+    rows, flips = np.flatnonzero(is_wrong.any(axis=1)), np.ones(ends.values.shape)
+    _, firsts, patterns = np.unique(is_wrong[rows], axis=0, return_index=True, return_inverse=True)
+    for pattern, row in enumerate(rows[firsts].tolist()):
+        x, point = jax.tree.map(lambda a, row=row: a[row] if a.ndim == 2 else a, block.x), ends.values[row]
+        turned = plainest(lambda p, x=x: np.asarray(task.model(p, x)), point, starts[row], task.lower, task.upper)
+        flips[rows[patterns.ravel() == pattern]] = np.where(turned == point, 1, -1)
+    values, inverse = ends.values * flips, ends.inverse * flips[:, None] * flips[..., None]
+    # The mirror image of a minimum is none if either is at a bound or beyond one: that fit is run alone.
+    is_inside = (task.lower < np.minimum(values, ends.values)) & (np.maximum(values, ends.values) < task.upper)
+    return Ends(values, ends.chi2, inverse, ends.is_minimum & np.all(is_inside | (flips == 1), axis=1))
+
+
+def _checked(
+    batch: Batch, block: Block, ends: Ends, rows: np.ndarray, points: np.ndarray, trivial: np.ndarray
+) -> Iterator[tuple[np.ndarray, Checks]]:
+    """The tests of the residuals for these rows of a block, some at a time."""
+    if not len(rows):
+        return
+    problem, length = batch.problem, block.y.shape[1]
+    is_counts, free = problem.loss == "poisson", int(np.count_nonzero(batch.task.lower < batch.task.upper))
+    inputs: list[np.ndarray] = [x for x in jax.tree.leaves(block.x) if np.shape(x)[-1:] == (length,)][:1] or [
+        np.arange(length)
+    ]
+    residuals = batch.residuals(block, rows, ends.values[rows])
+    for first in range(0, len(rows), step := max(_CHECKED_POINTS // length, 1)):
+        some, values = rows[first : first + step], residuals[first : first + step]
+        x = inputs[0][some] if inputs[0].ndim == 2 else inputs[0]
+        if block.weights is not None:  # missing points go to the end
+            x = np.where(np.broadcast_to(block.weights, block.y.shape)[some], x, np.inf)
+        order = np.argsort(x, axis=-1, kind="stable")
+        values = np.take(values, order, axis=1) if x.ndim == 1 else np.take_along_axis(values, order, axis=1)
+        series = Series(values, np.take_along_axis(x, order, axis=-1), points[some])
+        y, chi2, constant = block.y[some], ends.chi2[some], trivial[some]
+        if is_counts:
+            weights = 1.0 if block.weights is None else np.broadcast_to(block.weights, block.y.shape)[some]
+            means = np.sum(y * weights, axis=1, keepdims=True) / points[some, None]
+            constant = np.sum(weights * deviance_residuals(means, y, np) ** 2, axis=1)
+        size = np.sum((y / (1.0 if block.sigma is None else np.broadcast_to(block.sigma, block.y.shape)[some])) ** 2, 1)
+        known = chi2 if is_counts or problem.absolute_sigma else None
+        yield some, Checks([series], chi2, constant, size, points[some], free, known, float(is_counts))
 
 
 def _block(data: DataSet, exists: np.ndarray | None) -> tuple[Block, np.ndarray]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import functools
 import inspect
-import numbers
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
@@ -17,6 +16,7 @@ from jaxtyping import ArrayLike, PyTree
 
 from ..core.constraint_forms import ConstraintSpec, listed
 from ..core.errors import InputError, check_choice
+from ._signature import name_of, parameters_of
 from .formula import Formula, parse
 
 __all__ = ["Model", "constraints_of", "of_formula", "of_function", "of_parameters"]
@@ -24,16 +24,28 @@ __all__ = ["Model", "constraints_of", "of_formula", "of_function", "of_parameter
 
 @dataclasses.dataclass(frozen=True)
 class Model:
-    """`model(p, inputs)` for a vector p of the parameters `names`. `defaults` are starts that a signature has."""
+    """`model(p, inputs)` for a vector p of the parameters `names`.
+
+    `defaults` are starts that a signature has, and `warnings` name its arguments that could not be fitted.
+    """
 
     function: Callable[..., Any]
     names: tuple[str, ...]
     text: str
     formula: Formula | None = None
     defaults: Mapping[str, float] = dataclasses.field(default_factory=dict, compare=False)
+    warnings: tuple[str, ...] = ()
+    is_traced: bool = True  # or else the default solver calls it on numbers at once, and takes differences
+    axis: int = 0  # of the points in a matrix of inputs
 
     def __call__(self, p: Any, inputs: Any) -> Any:
-        return self.function(inputs, *p)
+        values = self.function(inputs, *p)
+        if isinstance(values, str):
+            raise TypeError(f"it returns the text {values!r}")
+        if getattr(values, "shape", None) != () and not isinstance(values, float | int | complex):
+            return values
+        shape = np.shape(next(iter(jax.tree.leaves(inputs)), 0))  # a constant has its value at each point
+        return values + np.zeros(shape[self.axis] if len(shape) > 1 else shape)
 
     @property
     def __name__(self) -> str:
@@ -56,33 +68,20 @@ class Model:
         return np.stack(columns, axis=-1)
 
 
-def of_function(function: Any, p0: Any) -> Model:
-    """`function(x, a, b)`. Parameters with a default are fitted if it is a float, or if `p0` has them."""
+def of_function(function: Any, p0: Any, inputs: PyTree = None, declared: Collection[str] = ()) -> Model:
+    """The model of `function(x, a, b)`; `_signature.py` says which arguments are parameters.
+
+    `inputs` are those of the fit, for trial calls. `declared` names have a start, a bound or a fixed value.
+    """
     if not callable(function):
         raise InputError("model", type(function).__name__, "a function model(x, a, b), or a formula")
-    text = getattr(function, "__name__", type(function).__name__)
-    listed = list(inspect.signature(function).parameters.values())[1:]
-    named = [p for p in listed if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
-    star = next((p.name for p in listed if p.kind is p.VAR_POSITIONAL), None)
-    keys = list(dict(p0)) if isinstance(p0, Mapping) or hasattr(p0, "to_dict") else None
-    if keys is None and np.iterable(p0):
-        count = len(list(p0))
-        named = named[:count] + [p for p in named[count:] if p.default is p.empty]
-        more = [f"{star}[{i}]" for i in range(count - len(named))] if star else []
-    else:
-        # Whole numbers are settings such as a degree, unless all parameters have defaults.
-        kinds = (float,) if any(p.default is p.empty for p in named) else (float, int)
-        is_start = [p.default is p.empty or type(p.default) in kinds or p.name in (keys or ()) for p in named]
-        named = [p for p, starts in zip(named, is_start, strict=True) if starts]
-        more = [key for key in keys or () if key not in {p.name for p in named}] if len(named) < len(listed) else []
-        more = more if any(p.kind in (p.VAR_POSITIONAL, p.VAR_KEYWORD) for p in listed) else []
-    names = (*(p.name for p in named), *more)
-    if not names:
+    text = name_of(function)
+    found = parameters_of(function, p0, inputs, declared)
+    if not found.names:
         raise InputError("model", f"{text} without named parameters", "model(x, a, b), or a start p0 for model(x, *p)")
-    defaults = {p.name: float(p.default) for p in named if isinstance(p.default, numbers.Real)}
-    if star or [p.name for p in listed[: len(names)] if p.kind is not p.KEYWORD_ONLY] == list(names):
-        return Model(function, names, text, None, defaults)
-    return Model(functools.partial(_by_keywords, function, names), names, text, None, defaults)
+    if not found.is_positional:
+        function = functools.partial(_by_keywords, function, found.names)
+    return Model(function, found.names, text, None, found.defaults, found.warnings)
 
 
 def _by_keywords(function: Callable[..., PyTree], names: Sequence[str], x: PyTree, *p: ArrayLike) -> PyTree:

@@ -1,21 +1,25 @@
-"""The picture of a fit: data, curve and confidence band, above the residuals."""
+"""The picture of a fit: data, curve, its terms and its confidence band, above the residuals."""
 
 from __future__ import annotations
 
+import textwrap
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 import jax
 import matplotlib.pyplot as plt
 import numpy as np
+from matplotlib.axes import Axes
 
 from .data_sets import Reader
 
 if TYPE_CHECKING:
     from .result import Curve, Fit
 
-__all__ = ["plot_fit"]
+__all__ = ["draw_terms", "plot_fit"]
 
-_LINE, _MOST_POINTS, _MOST_LABELS = 400, 5000, 10
+_LINE, _MOST_POINTS, _MOST_LABELS = 1000, 5000, 10
+_LONGEST_LABEL, _TITLE_WIDTH = 36, 70  # characters
 
 
 def plot_fit(fit: Fit, reader: Reader, ax: Any = None) -> Any:
@@ -28,12 +32,32 @@ def plot_fit(fit: Fit, reader: Reader, ax: Any = None) -> Any:
     is_curve = [_draw(fit, curve, reader, ax, below, f"C{i % 10}") for i, curve in enumerate(fit.curves)]
     (below or ax).set_xlabel(reader.labels[0] if all(is_curve) else "fitted value", parse_math=False)
     ax.set_ylabel(reader.labels[1], parse_math=False)
-    ax.set_title(fit.curves[0].model.text, parse_math=False)
+    ax.set_title(
+        textwrap.fill(fit.curves[0].model.text, _TITLE_WIDTH, max_lines=3), fontsize="medium", parse_math=False
+    )
     if 1 < len(fit.curves) <= _MOST_LABELS:
         lines = [line for line in ax.get_lines() if line.get_gid() == "curve"]
         for text in ax.legend(lines, [str(curve.label) for curve in fit.curves]).get_texts():
             text.set_parse_math(False)
     return ax.figure
+
+
+def draw_terms(ax: Axes, x: np.ndarray, terms: Mapping[str, np.ndarray], data_range: tuple[float, float]) -> None:
+    """The terms of a sum as dashed lines with a legend. They widen the axis by at most twice the range of the data."""
+    if len(terms) < 2:
+        return
+    lines = [
+        ax.plot(x, values, "--", color=f"C{1 + i % 9}", linewidth=1, gid="term", zorder=1.5)[0]
+        for i, values in enumerate(terms.values())
+    ]
+    (low, high), (bottom, top) = data_range, ax.get_ylim()
+    if high > low and (bottom < low - 2.2 * (high - low) or top > high + 2.2 * (high - low)):
+        ax.set_ylim(low - 0.05 * (high - low), high + 0.05 * (high - low))
+    if len(terms) <= _MOST_LABELS:
+        labels = [text if len(text) <= _LONGEST_LABEL else f"{text[: _LONGEST_LABEL - 1]}…" for text in terms]
+        legend = ax.legend(lines, [f" {label}" for label in labels], fontsize="x-small", framealpha=0.6)
+        for text in legend.get_texts():
+            text.set_parse_math(False)
 
 
 def _draw(fit: Fit, curve: Curve, reader: Reader, ax: Any, below: Any, color: str) -> bool:
@@ -59,6 +83,9 @@ def _draw(fit: Fit, curve: Curve, reader: Reader, ax: Any, below: Any, color: st
         shown(x[some]), y[some], data.sigma if has_bars else None, fmt=".", color=color, alpha=0.7, elinewidth=0.7
     )
     ax.plot(shown(line), values, color=color, gid="curve")
+    if is_curve and len(fit.curves) == 1:
+        terms = fit.predict(tree.unflatten([line]), components=True)
+        draw_terms(ax, shown(line), terms, (np.nanmin(y), np.nanmax(y)))
     if is_curve and fit.uncertainty is not None:
         band = fit.predict(tree.unflatten([line]), band="confidence", group=curve.label)
         ax.fill_between(shown(line), band.lower, band.upper, color=color, alpha=0.2, linewidth=0)

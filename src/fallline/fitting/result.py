@@ -5,30 +5,36 @@ from __future__ import annotations
 import dataclasses
 import functools
 import html
+import pickle
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import jax
 import numpy as np
+from jaxtyping import PyTree
 
+from .._engine.problem.active_set import ActiveSet
 from .._engine.problem.conversion import real_vector
+from .._engine.problem.matrices import dense
 from .._engine.problem.problem import HostProblem
 from .._engine.solver import DefaultSolver, Solved
 from ..core.certificate import Certificate
 from ..core.errors import InputError, check_choice
-from ..core.residuals import Residuals
 from ..core.result import Quality, Result
 from ..core.status import Status
 from ..solvers._intervals import confidence_interval, quantile_of
 from ..solvers._results import solution_of
-from ..solvers.covariance import Uncertainty, rounded
-from .data_sets import DataSet, Reader
-from .model import Model, of_parameters
+from ..solvers.covariance import Uncertainty, inverse_curvature, rounded
+from ._fitted_curve import Curve
+from .data_sets import Reader
+from .model import of_parameters
 
 if TYPE_CHECKING:
     import pandas as pd
 
-__all__ = ["Band", "Curve", "Estimate", "Fit", "Search"]
+    from .single import Task
+
+__all__ = ["Band", "Curve", "Estimate", "Fit", "Search", "pickled_by_value"]
 
 
 class Estimate(NamedTuple):
@@ -62,57 +68,22 @@ class Search(NamedTuple):
 _ONE_START = Search()
 
 
-@dataclasses.dataclass(frozen=True)
-class Curve:
-    """One data set of a fit, and the `places` of its model's parameters among all."""
-
-    model: Model
-    data: DataSet
-    residuals: Residuals
-    places: np.ndarray
-    label: Any = None
-
-    def at(self, p: np.ndarray, x: Any) -> np.ndarray:
-        """The model for all parameters `p`. Integers are floats for it, unless it needs them as they are."""
-        with jax.enable_x64(True), np.errstate(all="ignore"):
-            try:
-                return np.asarray(self.model(p[self.places], jax.tree.map(lambda a: np.ma.filled(a * 1.0, np.nan), x)))
-            except (IndexError, TypeError):
-                return np.asarray(self.model(p[self.places], x))
-
-    def has_no_counts(self, p: np.ndarray) -> bool:
-        """Whether the mean of a count is about 0, or less."""
-        return self.residuals.loss == "poisson" and bool(np.nanmin(self.at(p, self.data.x)) < 1e-6)
-
-    def squares(self, p: np.ndarray | None) -> float:
-        """The weighted sum of the squared differences in y: from the model, or for None from the best constant."""
-        plain = self.residuals.replaced(loss="linear", sigma_x=None)
-
-        def misfit(predicted: Any) -> np.ndarray:
-            return np.ravel(plain.replaced(model=lambda *_: predicted).misfit(None, np))
-
-        if p is not None:
-            x = self.residuals.inputs if self.residuals.omitted or not any(plain.integers) else self.data.x
-            x = dict.fromkeys(self.data.x, x) if isinstance(self.data.x, dict) and not isinstance(x, dict) else x
-            return float(np.sum(np.abs(misfit(self.at(p, x))) ** 2))
-        size = np.max(np.abs(plain.targets)) or 1.0
-        zero = misfit(0.0)
-        one = (misfit(size) - zero) / size
-        return float(np.sum(np.abs(misfit(-np.vdot(one, zero) / np.vdot(one, one))) ** 2))
-
-
 class Fit(Result):
     """The result of `fit`. `print` and a notebook show it.
 
-    **Parameters:** `x` (or `params`) and `errors` by name; `names`, `values` and `covariance` in their order. A
-    standard error is NaN for a parameter that is fixed or at a bound, and infinite where the data do not determine it.
+    **Parameters:** `x` (or `params`) and `errors` by name; `names`, `values`, `covariance` and `correlation` in
+    their order. A standard error is NaN for a parameter that is fixed or at a bound, and infinite where the data do not
+    determine it.
 
     **The fit:** `chi2`, the sum of the squared weighted residuals (for counts the deviance); `reduced_chi2`, `r2`,
-    `aic` and `bic`; `points` that count, `omitted` ones, and the degrees of `freedom`. `origins`: the date that counts
-    as 0, for each input of dates.
+    `aic` and `bic`; `points` that count, `omitted` ones, and the degrees of `freedom`. `residuals` are the data minus
+    the model, and `weighted_residuals` those whose squares add up to `chi2`. `loss_scale` is that of a robust loss.
+    `origins`: the date that counts as 0, for each input of dates.
 
     **How it ended:** `success`, `status`, `warnings`, `certificate`; the `search` for initial values; the whole
-    `solution`.
+    `solution`. `warnings` also say where the residuals show a poor fit.
+
+    A `Fit` can be pickled, and stored by `fallline.save`.
     """
 
     def __init__(
@@ -125,9 +96,10 @@ class Fit(Result):
         reader: Reader,
         units: Any = 1.0,
         build_problem: Callable[[], HostProblem] | None = None,
+        task: Task | None = None,
     ):
         self._problem, self._build_problem = solver.problem, build_problem
-        self._reader, self.curves = reader, curves
+        self._reader, self._task, self.curves = reader, task, curves
         self.search = search._replace(others=[x * units for x in search.others])
         self.solution = solution_of(solver, solved)
         # The solver's variables are the parameters in these units.
@@ -144,12 +116,25 @@ class Fit(Result):
         if not self.success and any(curve.has_no_counts(self.values) for curve in curves):
             self.warnings += ("the model reaches 0, below which counts have no likelihood: bound it by `lower`",)
         r, problem = solver.problem.objective.function.values(self._x), solver.problem
+        self.weighted_residuals, self._multipliers = -r, solved.run.multipliers
+        self.loss_scale = float(curves[0].residuals.loss_scale) if curves[0].residuals.is_robust else None
         self.chi2, self.points, self.omitted = float(r @ r), len(r), sum(curve.residuals.omitted for curve in curves)
         self.origins = reader.origins
         equations = 0 if problem.constraints is None else solved.model.num_active if solved.model else 0
         free = int(np.count_nonzero(problem.lower < problem.upper)) - equations
         self.freedom = (self.uncertainty and self.uncertainty.freedom) or self.points - free
         self._is_absolute = curves[0].residuals.absolute_sigma or curves[0].residuals.loss == "poisson"
+        parts = [part.values(x) for part, x in problem.objective.function.parts_at(self._x)] if curves[1:] else [r]
+        each = -(-free // len(curves))
+        self.judgments = [curve.judgment(self.values, each, part) for curve, part in zip(curves, parts, strict=True)]
+        self.warnings += (*curves[0].model.warnings, *self._warnings_of_residuals())
+
+    def _warnings_of_residuals(self) -> list[str]:
+        if len(self.curves) == 1:
+            return list(self.judgments[0].warnings)
+        pairs = zip(self.curves, self.judgments, strict=True)
+        said = [f"{curve.label!r}: {warning}" for curve, judgment in pairs for warning in judgment.warnings]
+        return said[:3] + [f"and {len(said) - 3} more warnings on other data sets"] * (len(said) > 3)
 
     @functools.cached_property
     def _problem(self) -> HostProblem:
@@ -158,9 +143,9 @@ class Fit(Result):
         with jax.enable_x64(True):
             return self._build_problem()
 
-    def __getstate__(self) -> dict[str, object]:
+    def __reduce__(self) -> tuple[object, ...]:
         """All but the problem, which holds compiled code."""
-        return {name: value for name, value in vars(self).items() if name != "_problem"}
+        return pickled_by_value(self, {name: value for name, value in vars(self).items() if name != "_problem"})
 
     # ---- parameters --------------------------------------------------------------------------------
 
@@ -177,12 +162,23 @@ class Fit(Result):
         return np.full((len(self.names),) * 2, np.nan) if self.uncertainty is None else self.uncertainty.covariance
 
     @property
+    def correlation(self) -> np.ndarray:
+        """The correlation matrix of the parameters; NaN where `covariance` is not finite."""
+        return self.covariance if self.uncertainty is None else self.uncertainty.correlation
+
+    @property
     def errors(self) -> dict[str, float]:
         """The standard errors by name."""
         found = np.full(len(self.names), np.nan) if self.uncertainty is None else self.uncertainty.standard_errors
         return dict(zip(self.names, found.tolist(), strict=True))
 
     # ---- measures ----------------------------------------------------------------------------------
+
+    @property
+    def residuals(self) -> np.ndarray:
+        """The data minus the model, NaN for omitted points; in a global fit, one data set after the other."""
+        found = [np.ma.filled(curve.data.y, np.nan) - curve.at(self.values, curve.data.x) for curve in self.curves]
+        return found[0] if len(found) == 1 else np.concatenate(found)
 
     @property
     def reduced_chi2(self) -> float:
@@ -234,9 +230,41 @@ class Fit(Result):
             raise InputError("fit", f"one without standard errors, since it has {why}", "a converged fit with errors")
         return self._sure
 
+    @functools.cached_property
+    def _spread(self) -> Uncertainty:
+        """The uncertainty behind bands and derived quantities, in which a parameter at a bound counts as free.
+
+        The data leave it as uncertain on the allowed side as any other. To hold it would make the band too narrow.
+        """
+        sure, problem = self._known(), self._problem
+        is_fitted = ~np.isnan(sure.standard_errors)
+        if np.array_equal(is_fitted, problem.lower < problem.upper):
+            return sure
+        with jax.enable_x64(True), np.errstate(all="ignore"):
+            multipliers = self._multipliers
+            if problem.constraints is not None and multipliers is None:
+                multipliers = np.zeros(len(problem.constraints.least))
+            at = ActiveSet(problem, self._x, multipliers, holds=False)
+            inverse = inverse_curvature(at, is_linear=True) if at.is_finite else None
+        if inverse is None:  # the model has no derivative at the bound
+            return sure
+        covariance, flat = np.full((len(self._x),) * 2, np.nan), np.zeros((len(inverse.flat), len(self._x)))
+        covariance[np.ix_(at.free, at.free)] = dense(inverse.matrix) * self._noise_variance
+        flat[:, at.free] = inverse.flat
+        return dataclasses.replace(
+            sure, covariance=covariance, flat=flat if len(flat) else None, rest=None, errors=None
+        )
+
+    @property
+    def _noise_variance(self) -> float:
+        """That of the weighted residuals. Under a robust loss it comes from their median, as outliers do not count."""
+        if self._is_absolute:
+            return 1.0
+        return self.reduced_chi2 if self.loss_scale is None else float(np.median(self.weighted_residuals**2)) / 0.455
+
     def _estimate(self, function: Callable[[np.ndarray], Any], places: np.ndarray) -> Estimate:
         """A function of all parameters, with its error to first order in those at `places`."""
-        sure, problem = self._known(), self._problem
+        sure, problem = self._spread, self._problem
         with jax.enable_x64(True), np.errstate(all="ignore"):
             value = np.asarray(function(self.values))
             errors = sure.standard_errors[places]
@@ -278,6 +306,7 @@ class Fit(Result):
         level: float = 0.95,
         sigma: Any = None,
         group: Any = None,
+        components: bool = False,
     ) -> Any:
         """The values of the model; with a `band`, a `Band` of these with the ends of their intervals.
 
@@ -287,15 +316,26 @@ class Fit(Result):
           measurement. Both are of first order in the errors of the parameters.
         - `sigma`: of new measurements, as the fit's were given; by default those of the fit, or their median at new x.
         - `group`: the label of the data set, in a global fit.
+        - `components`: whether to return a dictionary with the result for each term of the model's sum, by its text.
         """
         curve = self.curve(group)
         inputs = curve.data.x if x is None else self._reader(x)
+        if not components:
+            return self._predicted(curve, inputs, band, level, sigma, x is None)
+        if band == "prediction":
+            raise InputError("band", repr(band), "'confidence' or None for components, which are not measured")
+        terms = curve.terms(self.values).items()
+        return {text: self._predicted(term, inputs, band, level, None, False) for text, term in terms}
+
+    def _predicted(
+        self, curve: Curve, inputs: PyTree, band: str | None, level: float, sigma: Any, is_at_data: bool
+    ) -> np.ndarray | Band:
         if band is None:
             return curve.at(self.values, inputs)[()]
         check_choice("band", band, ("confidence", "prediction"))
         value, error = self._estimate(lambda p: curve.at(p, inputs), curve.places)
         if band == "prediction":
-            noise = self._noise(curve, value, sigma, x is None)
+            noise = self._noise(curve, value, sigma, is_at_data)
             error = np.hypot(error.real, noise) + (1j * np.hypot(error.imag, noise) if np.iscomplexobj(error) else 0)
         lower, upper = value - self._quantile(level) * error, value + self._quantile(level) * error
         return Band(value, np.maximum(lower, 0) if curve.residuals.loss == "poisson" else lower, upper)
@@ -335,8 +375,8 @@ class Fit(Result):
         return pd.DataFrame(columns, pd.Index(self.names, name="parameter"))
 
     def plot(self, ax: Any = None) -> Any:
-        """Draw data, curve and 95% confidence band: into Matplotlib's axes `ax`, or into a new figure above the
-        residuals. Returns the figure.
+        """Draw data, curve, 95% confidence band and the terms of a sum: into Matplotlib's axes `ax`, or into a new
+        figure above the residuals. Returns the figure.
         """
         from .plotting import plot_fit
 
@@ -349,6 +389,9 @@ class Fit(Result):
         lines += [
             f"{name} counts days since {np.datetime_as_string(day, 'auto')}" for name, day in self.origins.items()
         ]
+        lines += (
+            [] if self.loss_scale is None else [f"{self.curves[0].residuals.loss} loss of scale {self.loss_scale:.3g}"]
+        )
         lines += [] if self.certificate is None else [f"{self.certificate.verdict}: {self.certificate.reason}"]
         lines.append(f"χ² {self.chi2:.6g}, reduced χ² {self.reduced_chi2:.4g}, AIC {self.aic:.5g}, BIC {self.bic:.5g}")
         words = [f"{value:.6g}" for value in self.values] if self.uncertainty is None else self.uncertainty.in_words()
@@ -369,6 +412,19 @@ class Fit(Result):
         )
         said = [f"<p>{html.escape(line)}</p>" for line in (*lines, *self.summary().splitlines())]
         return f'<div class="tex2jax_ignore mathjax_ignore">{said[0]}<table>{cells}</table>{"".join(said[1:])}</div>'
+
+
+def pickled_by_value(result: Result, state: dict[str, object]) -> tuple[object, ...]:
+    """What `__reduce__` returns for a result whose model may be a lambda or a local function."""
+    import cloudpickle
+
+    return _unpickled, (type(result), cloudpickle.dumps(state))
+
+
+def _unpickled(kind: type[Result], state: bytes) -> Result:
+    result = object.__new__(kind)
+    vars(result).update(pickle.loads(state))
+    return result
 
 
 def _printable(text: str) -> str:

@@ -1,4 +1,4 @@
-"""The fit of one data set: from the given start, or from the best of those that a search finds."""
+"""The fit of one data set. A start is a hint: where the fit from it is suspect, a search looks for a better one."""
 
 from __future__ import annotations
 
@@ -17,22 +17,33 @@ from .._engine.solver import LOWER, DefaultSolver, Solved
 from ..core.errors import InputError
 from ..core.residuals import Residuals
 from ..core.status import Ending
+from ._loss_scale import at_scale, fit_with_scale, needs_scale
+from ._search.symmetry import plainest
+from ._symbolic import calls_numpy
 from .data_sets import DataSet, Reader
+from .formula_functions import operators_in
 from .model import Model, constraints_of
 from .result import Curve, Fit, Search
-from .starts import starts
+from .starts import search
 
-__all__ = ["Task", "fit_one", "hosted_fit", "searched"]
+__all__ = ["Task", "fit_one", "hosted_fit", "is_better", "problem_in_units", "searched"]
 
 _FINISHED = 4  # distinct ends of the search that the default solver finishes and certifies
 _SAME = 1e-4  # values of the search that differ by less than this part belong to the same curve
+_FAR_WORSE = 3  # times the least value of the search; no finish makes the best of such an end
+_MAX_COMPILED = 8  # parameters of a formula; the Hessian of six peaks takes five seconds to compile
+_MAX_DIFFERENCED = 20_000  # points up to which the differences of such a formula take less
+_KINKS = {"abs", "maximum", "minimum"}  # which the default solver relaxes if it can trace them
 _EXTREME = 200  # binary exponent
 _ROUGH_STEPS = 100  # after which a run goes on only if it is the best
 
 
 @dataclasses.dataclass(frozen=True)
 class Task:
-    """All of a fit but its data. `start` is NaN where none is given; a fixed parameter has equal bounds."""
+    """All of a fit but its data. `start` is NaN where none is given; a fixed parameter has equal bounds.
+
+    A task that `is_local` stays at the minimum that its start leads to.
+    """
 
     model: Model
     start: np.ndarray
@@ -41,6 +52,7 @@ class Task:
     constraints: Any
     steps: int
     reader: Reader
+    is_local: bool = False
 
     def member(self, i: int) -> Task:
         """The task of one of several data sets."""
@@ -51,8 +63,19 @@ class Task:
 def hosted_fit(task: Task, residuals: Residuals, start: np.ndarray) -> HostProblem:
     """The problem for the default solver."""
     constraints = constraints_of(task.constraints, task.model.names)
+    if isinstance(model := residuals.model, Model) and not _is_worth_tracing(model, residuals):
+        residuals = residuals.replaced(model=dataclasses.replace(model, is_traced=False))
     found = ProblemSpec(residuals, start, constraints=constraints, lower=task.lower, upper=task.upper).on_host()
     return dataclasses.replace(found, given_names=task.model.names)
+
+
+def _is_worth_tracing(model: Model, residuals: Residuals) -> bool:
+    """Whether tracing may succeed, and compiling the model may take less time than its differences."""
+    if model.formula is None:
+        return not calls_numpy(model.function, model.names, residuals.inputs)
+    operators = operators_in(model.formula.tree)
+    is_large = len(model.names) > _MAX_COMPILED or "voigt" in operators
+    return not is_large or np.size(residuals.targets) > _MAX_DIFFERENCED or bool(operators & _KINKS)
 
 
 def _units_of(task: Task, start: np.ndarray) -> np.ndarray:
@@ -63,8 +86,8 @@ def _units_of(task: Task, start: np.ndarray) -> np.ndarray:
     return 2.0 ** (exponents * (np.abs(exponents) > _EXTREME) * (not task.constraints))
 
 
-def _problem_in_units(task: Task, residuals: Residuals, start: np.ndarray) -> HostProblem:
-    units = _units_of(task, start)
+def problem_in_units(task: Task, residuals: Residuals, start: np.ndarray, units: np.ndarray) -> HostProblem:
+    """The problem for the default solver, whose variables are the parameters in these units."""
     if np.any(units != 1):
         model, task = residuals.model, dataclasses.replace(task, lower=task.lower / units, upper=task.upper / units)
         residuals = residuals.replaced(model=lambda p, x: model(p * units, x))
@@ -75,83 +98,166 @@ def _solver(
     task: Task, curve: Curve, start: np.ndarray, options: RunOptions
 ) -> tuple[DefaultSolver, np.ndarray, Callable[..., Fit]]:
     """The solver, the units of its variables, and the function that makes a `Fit` of its end."""
-    build, units = functools.partial(_problem_in_units, task, curve.residuals, start), _units_of(task, start)
+    units = _units_of(task, start)
+    build = functools.partial(problem_in_units, task, curve.residuals, start, units)
     solver = DefaultSolver(build(), task.steps, options)
-    return (
-        solver,
-        units,
-        functools.partial(Fit, solver, curves=[curve], reader=task.reader, units=units, build_problem=build),
-    )
+    fields = {"curves": [curve], "reader": task.reader, "units": units, "build_problem": build, "task": task}
+    return solver, units, functools.partial(Fit, solver, **fields)
 
 
-def searched(task: Task, residuals: Residuals, given: np.ndarray) -> list[np.ndarray]:
+def searched(task: Task, residuals: Residuals, given: np.ndarray, hint: np.ndarray | None = None) -> list[np.ndarray]:
     """The ends of the search in groups of the same curve, the best group first, and in each the plainest point."""
+    return _groups(task, residuals, given, hint)[0]
+
+
+def _groups(
+    task: Task, residuals: Residuals, given: np.ndarray, hint: np.ndarray | None
+) -> tuple[list[np.ndarray], np.ndarray]:
+    """The groups of `searched`, and the value of each."""
     try:
-        points, values = starts(task.model, residuals, given, task.lower, task.upper)
+        found = search(task.model, residuals, given, task.lower, task.upper, hint)
+    except TimeoutError as error:
+        got = f"{task.model.text!r}, which gives {error} wherever it starts"
+        raise InputError("model", got, "starts p0 at which it returns sooner") from None
     except Exception:
         hosted_fit(task, residuals, np.clip(np.nan_to_num(given, nan=1.0), task.lower, task.upper))  # names the cause
         raise
+    if not len(values := found.values):
+        return [], values
     exact = 1e-20 * float(np.sum(np.abs(residuals.targets / (1 if residuals.sigma is None else residuals.sigma)) ** 2))
-    groups = np.split(points, np.flatnonzero(values[1:] > values[:-1] * (1 + _SAME) + exact) + 1) if len(points) else []
-    return [_plainest_first(task, residuals, group) for group in groups[: 2 * _FINISHED]] + groups[2 * _FINISHED :]
+    cuts = np.flatnonzero(values[1:] > values[:-1] * (1 + _SAME) + exact) + 1
+    groups = np.split(found.points, cuts)
+    for i, group in enumerate(groups[:_FINISHED]):
+        groups[i] = _plainest_first(group)
+        groups[i][0] = plainest(_curve_of(residuals), groups[i][0], task.member(0).start, task.lower, task.upper)
+    return groups, values[np.append(0, cuts)]
 
 
-def _plainest_first(task: Task, residuals: Residuals, points: np.ndarray) -> np.ndarray:
-    """Points of one curve, ordered by how many negative and large numbers they have.
+def _curve_of(residuals: Residuals) -> Callable[[np.ndarray], np.ndarray]:
+    return lambda p: np.asarray(residuals.predicted(p, residuals.inputs))
 
-    A sign that does not change the curve, such as that of the width of a peak, becomes positive.
-    """
-    largest = np.max(np.abs(points), axis=0)
-    sizes = np.sum(np.abs(points) / np.where(largest > 0, largest, 1), axis=1)
-    points = points[np.lexsort((sizes, np.count_nonzero(points < 0, axis=1)))]
-    if any(residuals.integers) and task.model.formula is None:
-        return points
-    with np.errstate(all="ignore"):
-        for i in np.flatnonzero((points[0] < 0) & (-points[0] <= task.upper)):
-            turned = np.where(np.arange(points.shape[1]) == i, -points[0], points[0])
-            if np.array_equal(*(residuals.predicted(p, residuals.inputs) for p in (turned, points[0]))):
-                points[0] = turned
-    return points
+
+def _plainest_first(points: np.ndarray) -> np.ndarray:
+    """Points of one curve, ordered by how many large and negative numbers they have; an alias has a large frequency."""
+    least = np.min(np.abs(points), axis=0)
+    large = np.count_nonzero(np.abs(points) > 1.01 * least, axis=1)
+    sizes = np.sum(np.log(np.abs(points) + 1e-300), axis=1)
+    return points[
+        np.lexsort((np.count_nonzero(points < 0, axis=1), np.round(sizes, 1) * (large > 0) - 1e6 * (large == 0)))
+    ]
 
 
 def fit_one(task: Task, data: DataSet, progress: bool | str = False) -> Fit:
     """The fit, under `jax.enable_x64`."""
+    if not needs_scale(data):
+        return _fit(task, data, progress)
+
+    def fit_at(scale: float, before: Fit | None) -> Fit:
+        again = task if before is None else dataclasses.replace(task, start=before.values)
+        found = _fit(again, at_scale(data, scale), progress)
+        if before is not None and found.search.tried == 1:
+            found.search = before.search
+        return found
+
+    return fit_with_scale([data.residuals(task.model)], fit_at)
+
+
+def _fit(task: Task, data: DataSet, progress: bool | str) -> Fit:
     residuals, start = data.residuals(task.model), np.where(task.lower < task.upper, task.start, task.lower)
     options, curve = RunOptions(progress=progress), Curve(task.model, data, residuals, np.arange(len(start)))
     if not np.isnan(start).any():
-        solver, units, result = _solver(task, curve, start, options)
-        run = solver.run(start / units, min(task.steps, _ROUGH_STEPS))
-        is_cut_short = run.status.ending is Ending.STEP_LIMIT and run.steps < task.steps
-        given = None if is_cut_short else result(solver.finish(run))
-        if given and (
-            (given.success and not given.warnings) or run.status.ending in (Ending.INTERRUPTED, Ending.STEP_LIMIT)
-        ):
-            return given
-        found = _from_search(task, curve, np.full(len(start), np.nan), options)
-        if found and found.status.ending is not Ending.INFEASIBLE:
-            before = np.nan_to_num(given.value if given else run.value, nan=np.inf)
-            is_as_low = found.success and not (given and given.success) and found.value <= before * (1 + LOWER)
-            if is_as_low or found.value < before * (1 - LOWER):
-                return found
-        return given or result(solver.finish(run))
-    if (found := _from_search(task, curve, start, options)) is None:
+        return _from_start(task, curve, start, options)
+    first = _from_search(task, curve, start, options)
+    has_hints = not np.isnan(start[task.lower < task.upper]).all()
+    if has_hints and not task.is_local and (first is None or _is_suspect(first)):
+        found = _from_search(task, curve, np.full(len(start), np.nan), options, first and first.values)
+        first = found if found and (first is None or is_better(found, first)) else first
+    if first is None:
         got = f"{task.model.text!r}, which has no finite value for some points wherever it starts"
         raise InputError("model", got, "one that is defined for all points, or starts p0 at which it is")
-    return found
+    return first
 
 
-def _from_search(task: Task, curve: Curve, given: np.ndarray, options: RunOptions) -> Fit | None:
-    if not (groups := searched(task, curve.residuals, given)):
+def _from_start(task: Task, curve: Curve, start: np.ndarray, options: RunOptions) -> Fit:
+    """The fit from a whole start, or a better one from the search."""
+    solver, units, result = _solver(task, curve, start, options)
+    function, bounds = solver.problem.objective.function, (solver.problem.lower, solver.problem.upper)
+    run = solver.run(start / units, min(task.steps, _ROUGH_STEPS))
+    has_converged = run.status.ending is Ending.CONVERGED
+    if has_converged and not task.constraints:  # a width may have passed through 0
+        turned = plainest(function.probe, run.x, start, *bounds)
+        run = run if turned is run.x else solver.run(turned, task.steps - run.steps, run)
+    if task.is_local or run.status.ending is Ending.INTERRUPTED or run.steps >= task.steps:
+        return result(solver.finish(run))
+
+    # A suspect end is certified only if it stands, since a flat one takes longer to certify than the search takes.
+    given, free = None, int(np.count_nonzero(task.lower < task.upper))
+    is_plausible = has_converged and not curve.judgment(run.x * units, free, function.values(run.x)).is_suspect
+    if is_plausible or _is_convex(curve):
+        given = result(solver.finish(run))
+        if not _is_suspect(given):
+            return given
+    hint = run.x * units if np.isfinite(run.value) else None
+    found = _from_search(task, curve, np.full(len(start), np.nan), options, hint)
+    if found and given is None and found.status.ending is not Ending.INFEASIBLE:
+        margin = _gain_by_chance(found) if has_converged else -LOWER * found.value
+        if not found.value + margin >= run.value:  # NaN too
+            return found
+    given = given or result(solver.finish(run))
+    return found if found and is_better(found, given) else given
+
+
+def _is_convex(curve: Curve) -> bool:
+    """Whether the fit has one minimum: that of a formula which is linear in its parameters."""
+    model, problem = curve.model, curve.residuals
+    is_linear = model.formula is not None and len(model.formula.linear(model.names)) == len(model.names)
+    return is_linear and not problem.is_robust and problem.sigma_x is None
+
+
+def _is_suspect(fit: Fit) -> bool:
+    """Whether another start may give a better fit."""
+    has_doubts = bool(fit.solution.warnings) or fit.judgments[0].is_suspect
+    return not fit.success or (has_doubts and not _is_convex(fit.curves[0]))
+
+
+def _gain_by_chance(found: Fit) -> float:
+    """The decrease of the objective that a search finds in mere noise: about 2 log n variances of χ²."""
+    return (2 * np.log(found.points) + 4) * found.value / max(found.freedom, 1)
+
+
+def is_better(found: Fit, given: Fit) -> bool:
+    """Whether the result of a search replaces the fit from the user's start.
+
+    A fit without a fault stays unless the gain is more than a search finds in noise: the start may be the known
+    position of a line that is too weak to be seen.
+    """
+    if found.status.ending is Ending.INFEASIBLE:
+        return False
+    before = np.inf if given.status.ending is Ending.INFEASIBLE else np.nan_to_num(given.value, nan=np.inf)
+    if not given.success:
+        return bool(found.value < before * (1 + LOWER if found.success else 1 - LOWER))
+    has_fault = bool(given.solution.warnings) or any(judgment.warnings for judgment in given.judgments)
+    return bool(found.value < before * (1 - LOWER) - (0 if has_fault else _gain_by_chance(found)))
+
+
+def _from_search(
+    task: Task, curve: Curve, given: np.ndarray, options: RunOptions, hint: np.ndarray | None = None
+) -> Fit | None:
+    groups, values = _groups(task, curve.residuals, given, hint)
+    if not groups:
         return None
     solver, units, result = _solver(task, curve, groups[0][0], options)
-    return result(*_best(solver, [group / units for group in groups]))
+    # The other minima of a large model take long to finish, and tell little: each leaves out another term.
+    is_large = len(given) > 8 and not task.constraints
+    count = int(np.count_nonzero(values <= _FAR_WORSE * values[0])) if is_large else len(groups)
+    return result(*_best(solver, [group / units for group in groups], min(count, _FINISHED)))
 
 
-def _best(solver: DefaultSolver, groups: list[np.ndarray]) -> tuple[Solved, Search]:
-    """The lowest end of the default solver from the best groups, with the other minima among these."""
+def _best(solver: DefaultSolver, groups: list[np.ndarray], count: int) -> tuple[Solved, Search]:
+    """The lowest end of the default solver from the `count` best groups, with the other minima among these."""
     quick = dataclasses.replace(solver, steps=min(solver.steps, _ROUGH_STEPS))
     ends: list[Solved] = []
-    for group in groups[:_FINISHED]:
+    for group in groups[:count]:
         run = quick.run(group[0], quick.steps)
         if run.status.ending is Ending.INTERRUPTED:
             raise KeyboardInterrupt

@@ -1,261 +1,244 @@
 """Where a fit begins: a search in the units of the data, which draws at random, but the same in every run.
 
-Parameters in which the model is linear are computed for each choice of the others (variable projection). Those are
-drawn, improved by redrawing some at a time, and then fitted from all the best draws at once.
+Parameters in which the model is linear are solved for (`_search/projection.py`). The others are searched in stages,
+until the residuals give no reason to go on or the work is spent:
+
+1. the terms of a sum are placed one at a time at the peaks and frequencies of the residuals (`_search/pursuit.py`);
+2. all parameters are drawn together, improved by redrawing some at a time, and refined from the best draws;
+3. both are repeated with other draws, also of far magnitudes, in turn with the search of `global_minimize`.
 """
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Callable
+import dataclasses
 
 import jax
 import numpy as np
 
-from .._engine.problem.conversion import real_vector
+from .._global.search import search_box
+from ..core.losses import loss_derivatives
 from ..core.residuals import Residuals
-from .batched import Normal, levenberg_marquardt
+from ._limited_calls import trial_call
+from ._residual_checks import judge
+from ._search.curves import Curves
+from ._search.draws import Draws
+from ._search.features import despiked, features_of
+from ._search.projection import Projection
+from ._search.pursuit import GAIN, POLISH_STEPS, End, Pursuit
+from ._search.structure import linear_parameters, terms_of
+from ._symbolic import formula_of, input_names
 from .model import Model
 
-__all__ = ["starts"]
+__all__ = ["Found", "search", "starts"]
 
 _GROUPS = 24  # each gives two starts: its best point, and its first one, which may lead to another minimum
 _DRAWS, _ROUNDS, _REDRAWS = 64, 6, 32  # for each group
-_ROWS = 300  # of the data, with which the points are compared
 _STEPS = 60
-_POWERS = (0, 1, -1, 1, -1, 0, 2, -2)  # of the unit of an input, for a parameter whose unit is not known
+_MAX_JOINT = 5  # nonlinear parameters of a sum for which joint draws are worth their time even if the fit is good
+_WORK = 4e7  # evaluations at one point after which no stage begins: about three seconds for a sum of six peaks
+_CHEAP = 2000  # work of one evaluation up to which all draws are made
+_QUANTILES = 256  # of the draws of a parameter, which map it to the unit interval
 
-Curves = Callable[[np.ndarray], np.ndarray]
-"""The real residuals for each row of parameters."""
+
+@dataclasses.dataclass(frozen=True)
+class Found:
+    """Points near minima as rows, the best first, and their values."""
+
+    points: np.ndarray
+    values: np.ndarray
+
+
+def search(
+    model: Model,
+    problem: Residuals,
+    given: np.ndarray,
+    lower: np.ndarray,
+    upper: np.ndarray,
+    hint: np.ndarray | None = None,
+) -> Found:
+    """The ends of the search. The parameters that are not NaN in `given` start there; `hint` is a point to improve."""
+    with np.errstate(all="ignore"):
+        return _Search(model, problem, np.where(lower < upper, given, lower), lower, upper, hint).run()
 
 
 def starts(
     model: Model, problem: Residuals, given: np.ndarray, lower: np.ndarray, upper: np.ndarray
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Points near minima as rows, the best first, and their values on a sample of the data.
-
-    The parameters that are not NaN in `given` start there.
-    """
-    with np.errstate(all="ignore"):
-        return _Search(model, problem, given, lower, upper).run()
+    """The points and the values of `search`."""
+    found = search(model, problem, given, lower, upper)
+    return found.points, found.values
 
 
 class _Search:
-    def __init__(self, model: Model, problem: Residuals, given: np.ndarray, lower: np.ndarray, upper: np.ndarray):
-        self.lower, self.upper, self.random = lower, upper, np.random.default_rng(0)
-        self.given = np.where(lower < upper, given, lower)
-        columns = problem.inputs if model.formula and isinstance(problem.inputs, dict) else None
-        arrays = [*(columns.values() if columns else jax.tree.leaves(problem.inputs)), problem.targets]
-        self.measured = [np.unique(np.real(np.ravel(a)[:: max(1, np.size(a) // 10_000)])) for a in arrays]
-        self.units = model.formula.units(list(columns)) if model.formula and columns else {}
-        self.names = model.names
-        trials = self._drawn(np.arange(len(given)), 64)
-        self.curves, is_quick = _curves(problem, np.where(np.isnan(self.given), trials, self.given), self.random)
-        self.effort = 1.0 if is_quick else 0.25
-        free = np.flatnonzero(lower < upper).tolist()
-        self.linear = (
-            [self.names.index(name) for name in model.formula.linear([self.names[i] for i in free])]
-            if model.formula
-            else _linear(self.curves, np.where(np.isnan(self.given), trials, self.given), free, self.random)
+    def __init__(
+        self,
+        model: Model,
+        problem: Residuals,
+        given: np.ndarray,
+        lower: np.ndarray,
+        upper: np.ndarray,
+        hint: np.ndarray | None,
+    ):
+        self.problem, self.hint, self.ends = problem, hint, list[End]()
+        self.free = np.flatnonzero(lower < upper).tolist()
+        columns = dict(zip(input_names(problem.inputs, model.names), jax.tree.leaves(problem.inputs), strict=True))
+        guesses = Draws(model.names, None, columns, problem.targets, given, (lower, upper))
+        formula = model.formula if isinstance(problem.inputs, dict) else None
+        formula = formula or formula_of(problem.model.function, model.names, problem.inputs, np.ones(len(given)))  # pyright: ignore[reportFunctionMemberAccess]
+        self.draws = (
+            Draws(model.names, formula, columns, problem.targets, given, (lower, upper)) if formula else guesses
         )
-        self.others = np.array([i for i in free if i not in self.linear], int)
+        self.random, every = self.draws.random, range(len(given))
+        trials = self.draws.plain(every, 32)
+        curves = Curves(problem, trials if hint is None else np.vstack([hint, trials]))
+        self.effort = float(np.clip(_CHEAP / min(curves.cost, 600 + curves.effort.overhead), 0.125, 1))
+        self.groups = _GROUPS if self.effort > 0.25 else _GROUPS // 4
 
-    def run(self) -> tuple[np.ndarray, np.ndarray]:
-        unknown = self.others[np.isnan(self.given[self.others])]
-        points = self._explored(unknown) if unknown.size else np.nan_to_num(self.given)[None]
-        if self.others.size and len(points):
-            bounds = self.lower[self.others], self.upper[self.others]
-            base = points[0]
-            ends = levenberg_marquardt(
-                lambda _, x: self._normal(base, x), points[:, self.others], *bounds, _STEPS, 1e-10
-            )
-            points[:, self.others] = ends[0]
-        points, residuals = self._projected(points)
-        values = np.sum(residuals**2, axis=1) / 2
-        order = [i for i in np.argsort(values, kind="stable") if np.isfinite(values[i])]
-        return points[order], values[order]
+        # Outliers are points far from their neighbors. The data are the residuals of the model 0.
+        data = np.ravel(curves.problem.replaced(model=lambda *_: 0j if curves.parts == 2 else 0.0).misfit(None, np))
+        data = np.concatenate([np.real(data), np.imag(data)][: curves.parts])
+        loss, trust = problem.loss if problem.is_robust else "linear", np.ones(len(data))
+        if problem.is_robust:
+            smooth = despiked(data, curves.x)
+            trust = np.sqrt(loss_derivatives(loss, ((data - smooth) / problem.loss_scale) ** 2, np)[0])
+            data = smooth
+        self.features = features_of(data, curves.x)
+        self.whole = Projection(curves, [], lower, upper, loss, problem.loss_scale, trust, self.draws.span)
+        importance = (
+            np.zeros(len(data)) if curves.x is None else np.tile(self.features.importance(curves.x), curves.parts)
+        )
+        sample = self.whole.sampled(importance, self.random)[0]
 
-    def _explored(self, unknown: np.ndarray) -> np.ndarray:
+        if formula:
+            names = [model.names[i] for i in self.free]
+            linear = [model.names.index(name) for name in formula.linear(names)]
+        else:
+            probes = np.vstack([trials, self.draws.plain(every, 32, 0.3)])[: int(64 * self.effort)]
+            linear = linear_parameters(sample.curves, probes, self.free, self.random)
+        self.whole, self.sample = self.whole.solving(linear), sample.solving(linear)
+        self.nonlinear = [i for i in self.free if i not in linear]
+        self.unknown = [i for i in self.nonlinear if np.isnan(given[i])]
+        self.base = trials[0]
+
+    def run(self) -> Found:
+        if self.hint is not None:
+            self._refine(self.hint[None])
+        if not self.unknown:
+            self._refine(self.base[None])
+        else:
+            self._search()
+        ends = sorted((end for end in self.ends if np.isfinite(end.value)), key=lambda end: end.value)
+        points = np.array([end.point for end in ends]).reshape(len(ends), len(self.base))
+        return Found(points, np.array([end.value for end in ends]))
+
+    def _search(self) -> None:
+        effort = self.whole.curves.effort
+        max_work = _WORK + 3000 * self.whole.curves.count  # long data also need passes over all points
+        pursuit = self._pursuit()
+        if pursuit is not None:
+            self.ends += [pursuit.improved(pursuit.completed(self.base, pursuit.terms), max_work)]
+        if pursuit is None or len(self.nonlinear) <= _MAX_JOINT or not all(term.linear for term in pursuit.terms):
+            groups = self.groups if pursuit is None or self._is_suspect() else self.groups // 2
+            self._refine(self._explored(groups, 0.0 if self.draws.has_units else 0.05))
+        # With one or two parameters, a fit that stays poor is nearly always the fault of the model.
+        for attempt in range(min(2 * len(self.unknown) - 1, 12)):
+            if effort.work > max_work or not self._is_suspect():
+                break
+            if effort.limit is not None:
+                effort.limit.limit *= 4
+            if pursuit is not None and attempt % 4 != 3:
+                count = len(pursuit.terms) if attempt % 4 == 2 else 2
+                chosen = [pursuit.terms[i] for i in self.random.permutation(len(pursuit.terms))[:count]]
+                self.ends += [pursuit.improved(pursuit.completed(self._best().point, chosen), max_work)]
+            elif attempt in (1, 7):
+                self._refine(self._searched_box())
+            else:
+                self._refine(self._explored(self.groups, 0.3))
+        if pursuit is not None:
+            if self._best().value < min(end.value for end in pursuit.ends) * (1 - GAIN):
+                self.ends += [pursuit.improved(self._best(), max_work)]
+            self.ends += pursuit.ends
+            self._refine(self._best().point[None])
+
+    def _pursuit(self) -> Pursuit | None:
+        """The search term by term; None unless the model is a sum of several that are cheap."""
+        if len(self.nonlinear) < 2 or self.effort <= 0.125:
+            return None
+        trials = self.draws.plain(range(len(self.base)), 24)
+        # Where each parameter is a position or a wide width, no term vanishes at all points.
+        low, high = self.draws.span
+        trials[:6, self.nonlinear] = self.random.uniform(low, high, (6, len(self.nonlinear)))
+        trials[6:12, self.nonlinear] = self.random.uniform(0.3, 1, (6, len(self.nonlinear)))
+        few = self.sample.curves.thinned()
+        terms = terms_of(dataclasses.replace(self.sample, curves=few), trials, self.nonlinear)
+        if len(terms) < 2:
+            return None
+        # A term that is absent must still be finite, since 0·NaN is NaN.
+        is_finite = np.isfinite(self.sample.best(starts := self.draws.plain(range(len(self.base)), 16))[1])
+        self.base = starts[np.argmax(is_finite)]
+        if not is_finite.any():
+            self.base = np.where(np.isnan(self.draws.given), np.abs(self.base), self.base)
+        return Pursuit(self.whole, self.draws, terms)
+
+    def _best(self) -> End:
+        return min(self.ends, key=lambda end: end.value, default=End(self.base, np.inf))
+
+    def _is_suspect(self) -> bool:
+        best, problem = self._best(), self.whole.curves.problem
+        predicted = trial_call(problem.predicted, best.point, problem.inputs) if np.isfinite(best.value) else None
+        return predicted is None or judge(self.problem, len(self.free), predicted).is_suspect
+
+    def _refine(self, points: np.ndarray) -> None:
+        """Add the ends of local runs from these points."""
+        points, values = self.sample.refined(points, self.nonlinear, _STEPS, 1e-10)
+        if self.sample.curves is not self.whole.curves and len(points):
+            # Of the runs that have ended together on the sample, one is evaluated on all points.
+            _, firsts, groups = np.unique(np.round(np.log(values + 1e-300), 6), return_index=True, return_inverse=True)
+            distinct, values = self.whole.best(points[firsts])
+            best = np.argmin(values, keepdims=True)
+            distinct[best], values[best] = self.whole.refined(distinct[best], self.nonlinear, POLISH_STEPS, 1e-8)
+            points, values = np.where((groups == best)[:, None], distinct[best], points), values[groups]
+        self.ends += [End(point, float(value)) for point, value in zip(points, values, strict=True)]
+
+    def _drawn(self, count: int, spread: float) -> np.ndarray:
+        """Values of the unknown parameters, a third of them at the features of the data."""
+        values = self.draws.plain(self.unknown, count, spread)
+        values[2::3] = self.draws.guided(self.unknown, len(values[2::3]), self.features)[0]
+        return values
+
+    def _explored(self, num_groups: int, spread: float) -> np.ndarray:
         """The best point of each group of draws, and its first."""
-        groups = np.arange(_GROUPS)
-
-        def sums(points: np.ndarray) -> np.ndarray:
-            found = np.concatenate([np.sum(self._projected(rows)[1] ** 2, axis=1) for rows in np.split(points, 6)])
-            return np.where(np.isfinite(found), found, np.inf).reshape(_GROUPS, -1)
-
+        unknown, groups = self.unknown, np.arange(num_groups)
         count = int(_DRAWS * self.effort)
-        points = np.tile(np.nan_to_num(self.given), (_GROUPS * count, 1))
-        points[:, unknown] = self._drawn(unknown, len(points))
-        values, points = sums(points), points.reshape(_GROUPS, count, -1)
+        points = np.tile(self.base, (num_groups * count, 1))
+        points[:, unknown] = self._drawn(len(points), spread)
+        values, points = self.sample.best(points)[1].reshape(num_groups, -1), points.reshape(num_groups, count, -1)
         first, best = points[groups, np.argmax(values < np.inf, axis=1)], points[groups, np.argmin(values, axis=1)]
         lowest, count = values.min(axis=1), int(_REDRAWS * self.effort)
         for _ in range(min(_ROUNDS, 2 * len(unknown) - 1)):
             points = np.repeat(best, count, axis=0)
-            shape = len(points), len(unknown)
-            changes = self.random.random(shape) < 0.3 / len(unknown) ** 0.5
+            changes = self.random.random((len(points), len(unknown))) < 0.3 / len(unknown) ** 0.5
             changes[np.arange(len(points)), self.random.integers(len(unknown), size=len(points))] = True
-            points[:, unknown] = np.where(changes, self._drawn(unknown, len(points)), points[:, unknown])
-            values = sums(points)
-            found = points.reshape(_GROUPS, count, -1)[groups, np.argmin(values, axis=1)]
-            best, lowest = (
-                np.where((values.min(axis=1) < lowest)[:, None], found, best),
-                np.fmin(lowest, values.min(axis=1)),
-            )
+            points[:, unknown] = np.where(changes, self._drawn(len(points), spread), points[:, unknown])
+            values = self.sample.best(points)[1].reshape(num_groups, -1)
+            found = points.reshape(num_groups, count, -1)[groups, np.argmin(values, axis=1)]
+            best = np.where((values.min(axis=1) < lowest)[:, None], found, best)
+            lowest = np.minimum(lowest, values.min(axis=1))
         return np.concatenate([best, first])[np.tile(lowest < np.inf, 2)]
 
-    def _drawn(self, places: np.ndarray, count: int) -> np.ndarray:
-        """Values for these parameters, within their bounds, of shape (count, len(places))."""
-        columns = []
-        for i in places:
-            if self.units:
-                values = _draw(self.random, self.units[self.names[i]], self.measured, count)
-            else:
-                units = [power * row for row in np.eye(len(self.measured))[:-1] for power in _POWERS]
-                units.append(np.eye(len(self.measured))[-1])
-                each = np.array([_draw(self.random, unit, self.measured, count) for unit in units])
-                values = each[self.random.integers(len(each), size=count), np.arange(count)]
-            columns.append(_within(values, float(self.lower[i]), float(self.upper[i]), self.random))
-        return np.stack(columns, axis=1)
+    def _searched_box(self) -> np.ndarray:
+        """The ends of the global search in the unit cube whose coordinates are the quantiles of the draws."""
+        quantiles, levels = np.sort(self.draws.plain(self.unknown, _QUANTILES), axis=0), np.linspace(0, 1, _QUANTILES)
 
-    def _projected(self, points: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """The points with their best linear parameters, and the residuals there, which are infinite if not finite."""
-        points, k = points.copy(), len(self.linear)
-        points[:, self.linear] = 0
-        if not len(points):
-            return points, np.zeros((0, 1))
-        rest = self.curves(points)
-        if not k:
-            return points, np.where(np.isfinite(rest), rest, np.inf)
-        design = np.stack([self._column(points, rest, i) for i in self.linear], axis=1)
-        lengths = np.max(np.abs(design), axis=2, keepdims=True)
-        usable = np.isfinite(lengths.sum(axis=(1, 2)) + rest.sum(axis=1))
-        lengths = np.where((lengths > 0) & usable[:, None, None], lengths, 1)
-        design, rest = np.where(usable[:, None, None], design / lengths, 0), np.where(usable[:, None], rest, 0)
-        gram = design @ design.transpose(0, 2, 1)
-        gram += (1e-14 * np.einsum("kii->k", gram) + 1e-300)[:, None, None] * np.eye(k)
-        found, residuals = np.zeros((len(points), k, 1)), rest
-        for _ in range(2):  # the second pass makes up for the digits that the Gram matrix loses
-            found -= np.linalg.solve(gram, design @ residuals[..., None])
-            found = np.clip(found, self.lower[self.linear, None] * lengths, self.upper[self.linear, None] * lengths)
-            residuals = rest + (found.transpose(0, 2, 1) @ design)[:, 0]
-        points[:, self.linear] = (found / lengths)[..., 0]
-        return points, np.where((usable & np.isfinite(points).all(axis=1))[:, None], residuals, np.inf)
+        def points_at(cube: np.ndarray) -> np.ndarray:
+            points = np.tile(self.base, (len(cube), 1))
+            for i, coordinates, values in zip(self.unknown, cube.T, quantiles.T, strict=True):
+                points[:, i] = np.interp(coordinates, levels, values)
+            return points
 
-    def _column(self, points: np.ndarray, rest: np.ndarray, i: int) -> np.ndarray:
-        """The change of the residuals per unit of a linear parameter, by a step that the targets do not swallow."""
-        moved = points.copy()
-        moved[:, i] = 1e30
-        return (self.curves(moved) - rest) / 1e30
-
-    def _normal(self, base: np.ndarray, x: np.ndarray) -> Normal:
-        """The normal equations of the projected residuals, by forward differences."""
-        count, q = x.shape
-        steps = 1e-8 * np.where(x != 0, np.abs(x), 1)
-        steps = np.where(x + steps <= self.upper[self.others], steps, -steps)
-        points = np.tile(base, (count, q + 1, 1))
-        points[:, :, self.others] = x[:, None] + np.eye(q + 1, q, -1) * steps[:, None]
-        residuals = self._projected(points.reshape(count * (q + 1), -1))[1].reshape(count, q + 1, -1)
-        r, jacobian = residuals[:, 0], (residuals[:, 1:] - residuals[:, :1]) / steps[..., None]
-        return Normal(
-            np.sum(r**2, axis=1) / 2, jacobian @ jacobian.transpose(0, 2, 1), (jacobian @ r[..., None])[..., 0]
+        corner = np.ones(len(self.unknown))
+        calls = int(300 * len(corner) * self.effort)
+        found = search_box(
+            lambda cube: self.sample.best(points_at(cube))[1], 0 * corner, corner, calls=calls, seed=self.random
         )
-
-
-def _curves(problem: Residuals, trials: np.ndarray, random: np.random.Generator) -> tuple[Curves, bool]:
-    """The plain residuals, on a sample of the points where the model allows that; and whether it takes many rows of
-    parameters in one call.
-    """
-    sigma = np.sqrt(problem.targets + 1) if problem.loss == "poisson" else problem.sigma
-    targets = problem.targets + 0.5 if problem.loss == "poisson" else problem.targets  # so that the means are positive
-    plain, errors = problem.replaced(loss="linear", targets=targets, sigma=sigma, sigma_x=None), []
-    for variant in plain.variants():
-        for trial in trials[:8]:
-            try:
-                variant.misfit(trial, np)
-                return _quickest(variant, trials, random)
-            except Exception as error:  # the model may refuse these parameters, or need integers
-                errors.append(error)
-    raise errors[0]
-
-
-def _quickest(problem: Residuals, trials: np.ndarray, random: np.random.Generator) -> tuple[Curves, bool]:
-    count, is_plain = np.size(problem.targets), np.ndim(problem.targets) == 1 and problem.whitener is None
-
-    def one_by_one(of: Residuals) -> Curves:
-        misfit = of.in_numpy()
-
-        def curve(p: np.ndarray) -> np.ndarray | None:
-            with contextlib.suppress(Exception):  # far from the answer, a model may fail in any way
-                return real_vector(np.asarray(misfit(p)))
-
-        def curves(points: np.ndarray) -> np.ndarray:
-            rows = [curve(p) for p in points]
-            size = next((len(row) for row in rows if row is not None), 1)
-            return np.array([np.full(size, np.nan) if row is None else row for row in rows])
-
-        return curves
-
-    if not is_plain:
-        return one_by_one(problem), False
-    kept = np.arange(count) if problem.kept is None else problem.kept
-    places = np.sort(random.permutation(len(kept))[:_ROWS])
-    names = "inputs", "targets", "sigma"
-    data = jax.tree.map(
-        lambda a: a[kept[places]] if np.shape(a)[:1] == (count,) else a, [getattr(problem, n) for n in names]
-    )
-    sample = problem.replaced(**dict(zip(names, data, strict=True)), kept=None)
-
-    of_sample = sample.in_numpy()
-
-    def together(points: np.ndarray) -> np.ndarray:
-        found = np.broadcast_to(of_sample(points.T[..., None]), (len(points), len(places)))
-        return np.concatenate([np.real(found), np.imag(found)], axis=1) if np.iscomplexobj(found) else found
-
-    right = one_by_one(problem)(trials[:3])
-    right = right[:, np.concatenate([places, len(kept) + places])] if right.shape[1] > len(kept) else right[:, places]
-    for curves, is_quick in ((together, True), (one_by_one(sample), False)):
-        with contextlib.suppress(Exception):
-            if np.allclose(curves(trials[:3]), right, rtol=1e-9, atol=0, equal_nan=True) and np.isfinite(right).any():
-                return curves, is_quick
-    return one_by_one(problem), False
-
-
-def _linear(curves: Curves, trials: np.ndarray, free: list[int], random: np.random.Generator) -> list[int]:
-    """Some parameters in which together the residuals are linear at all the trial points."""
-    found: list[int] = []
-    for i in free:
-        ahead, behind = trials.copy(), trials.copy()
-        places = [*found, i]
-        change = trials[:, places] * random.uniform(0.3, 0.9, (len(trials), len(places)))
-        ahead[:, places] += change
-        behind[:, places] -= change
-        a, b, middle = curves(ahead), curves(behind), curves(trials)
-        slope, bend, size = (np.max(np.abs(d), axis=1) for d in (a - b, a + b - 2 * middle, middle))
-        tells = np.isfinite(slope + bend) & (slope > 1e-9 * size)
-        if tells.any() and np.all(bend[tells] <= 1e-9 * slope[tells] + 1e-13 * size[tells]):
-            found.append(i)
-    return found
-
-
-def _draw(random: np.random.Generator, powers: np.ndarray, measured: list[np.ndarray], count: int) -> np.ndarray:
-    """Values for a parameter whose units are these powers of the units of what was measured."""
-    signs = random.choice([-1.0, 1.0], count)
-    if not powers.any():
-        return signs * 10 ** random.uniform(-1, 1, count)
-    sizes = np.ones(count)
-    for power, values in zip(powers, measured, strict=True):
-        extent = float(np.ptp(values)) or abs(float(values[0])) or 1.0
-        # From the shortest wave that the data can show to ten times their extent, or their distance from 0.
-        shortest, longest = extent / (np.pi * len(values)), 10 * max(extent, abs(float(values[0])) / 10)
-        sizes = sizes * np.exp(random.uniform(np.log(shortest), np.log(longest), count)) ** power
-    if np.count_nonzero(powers) == 1 and powers.max() == 1:  # it may also be a place, such as that of a peak
-        places = random.choice(measured[int(np.argmax(powers))], count)
-        return np.where(random.random(count) < 0.5, places, signs * sizes)
-    return signs * sizes
-
-
-def _within(values: np.ndarray, lower: float, upper: float, random: np.random.Generator) -> np.ndarray:
-    """The values, with those beyond a bound mirrored at it, or drawn anew where there are two bounds."""
-    if np.isfinite(lower) and np.isfinite(upper):
-        return np.where((values < lower) | (values > upper), random.uniform(lower, upper, len(values)), values)
-    return np.where(values < lower, 2 * lower - values, np.where(values > upper, 2 * upper - values, values))
+        return points_at(found.points)

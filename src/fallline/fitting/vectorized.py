@@ -96,6 +96,16 @@ def _hessian(static: Static, shared: list[Any], own: Block, p: Array) -> Array:
     return _sums([along(along(halves, a), b)(p) for i, a in enumerate(axes) for b in axes[i:]])
 
 
+def _pearson(static: Static, shared: list[Any], own: Block, p: Array) -> Array:
+    """The weighted residuals; for counts Pearson's, whose mean is 0."""
+    problem = static.join(shared)
+    if problem.loss != "poisson":
+        return _residuals(static, shared, own, p)
+    means = problem.predicted(p, own.x)
+    r = (means - own.y) / jnp.sqrt(jnp.maximum(means, 1e-3))
+    return r if own.weights is None else jnp.where(own.weights, r, 0)
+
+
 @functools.partial(BoundedProgram, static=("function", "static"))
 def _for_each(function: Any, static: Static, shared: list[Any], block: Block, p: Array) -> Array:
     axes = jax.tree.map(lambda a: 0 if a.ndim == 2 else None, block)
@@ -139,6 +149,10 @@ class Batch:
         """The normal equations of some data sets of a block."""
         whole = _symmetric(self.run(_normal, block, which, p), p.shape[1] + 1)
         return Normal(whole[:, 0, 0] / 2, whole[:, 1:, 1:], whole[:, 0, 1:])
+
+    def residuals(self, block: Block, which: np.ndarray, p: np.ndarray) -> np.ndarray:
+        """The residuals of some data sets for the tests of their pattern."""
+        return self.run(_pearson, block, which, p)
 
     def solve(self, block: Block, starts: np.ndarray) -> Ends:
         """The fits of a block from a start for each."""

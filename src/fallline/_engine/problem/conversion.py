@@ -78,6 +78,8 @@ def _traced_or_numerical(
     problem: Problem, x: PyTree, rebuild: Callable[[PyTree], PyTree], lower: np.ndarray, upper: np.ndarray
 ) -> tuple[Problem | None, Scalar, Callable[[np.ndarray], PyTree]]:
     """The traced problem, or None where the function must be called on numbers; the objective; and its `aux`."""
+    if isinstance(problem, Residuals) and getattr(problem.model, "is_traced", True) is False:  # a model of `fit`
+        return None, *_numerical(problem, x, rebuild, lower, upper, "model")
     try:
         bound = bind(problem, x, rebuild)
         objective = _compiled(problem, bound, x, rebuild, lower, upper)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 import warnings
@@ -24,7 +25,9 @@ from ..._engine.solver import DEFAULT_STEPS, DefaultSolver, Solved
 from ...core.errors import InputError, check_choice, check_count, check_positive
 from ...core.fit_data import whitener
 from ...core.losses import LOSSES
+from ...core.residuals import Residuals
 from ...core.status import Ending
+from ...fitting._residual_checks import judge
 from ...solvers._results import solution_of
 from ...solvers.covariance import inverse_curvature
 from .arguments import Callback, Counted, message, vector
@@ -194,10 +197,10 @@ def curve_fit(
     nan_policy: str | None = None,
     **kwargs: Any,
 ) -> Any:
-    """`scipy.optimize.curve_fit`, with a warning where its point is no minimum.
+    """`scipy.optimize.curve_fit`, with a warning where its point is no minimum, or its residuals show a poor fit.
 
     **Arguments:** those of SciPy's function; further ones are those of `least_squares`, and `maxfev`. Masked points are
-    left out. `fallline.fit` also searches for the start, and has names, bands and intervals.
+    left out. As in SciPy the fit is local: `fallline.fit` also searches for the start, and has bands and intervals.
 
     **Returns:** `(popt, pcov)`; with `full_output` also a dictionary that has the `certificate`, a message and a flag.
     Parameters that the data do not determine have infinite variances.
@@ -251,6 +254,10 @@ def curve_fit(
         if result.status == 0:
             raise RuntimeError(f"Optimal parameters not found: {result.message}")
         covariance = _covariance(problem, solved, count, absolute_sigma)
+        data = x, y, sigma, absolute_sigma and sigma is not None
+        doubts = _doubts(f, result.x, data, given["loss"], given["f_scale"]) if result.success else ()
+    for doubt in doubts:
+        warnings.warn(f"Poor fit: {doubt}. fallline.fit searches for a better start", OptimizeWarning, stacklevel=2)
     if not result.success:
         warnings.warn(f"The parameters are not those of a minimum: {result.message}", OptimizeWarning, stacklevel=2)
     if not np.isfinite(covariance).all():
@@ -263,6 +270,19 @@ def curve_fit(
         information |= {"fjac": np.pad(triangle[:, :-1].T, ((0, 0), (0, count - len(start)))), "qtf": triangle[:, -1]}
         information |= {"ipvt": np.arange(len(start))}
     return result.x, covariance, information, result.message, result.status
+
+
+def _doubts(
+    f: Callable[..., Any], p: np.ndarray, data: tuple[Any, Any, Any, bool], loss: object, scale: float
+) -> tuple[str, ...]:
+    """The warnings of `fallline.fit` on the residuals at `p`. `data` are x, y, sigma and whether this is absolute."""
+    x, y, sigma, is_absolute = data
+    inputs = x if isinstance(x, np.ndarray) or hasattr(x, "dtype") else np.arange(y.size)
+    options = {"absolute_sigma": bool(is_absolute), "loss": loss if isinstance(loss, str) else "cauchy"}
+    with contextlib.suppress(ValueError):  # SciPy also takes data that `Residuals` refuses, such as a negative sigma
+        problem = Residuals(f, inputs, y.ravel(), sigma, loss_scale=scale, **options)  # pyright: ignore[reportArgumentType]
+        return judge(problem, len(p), np.broadcast_to(f(x, *p), y.shape).ravel()).warnings
+    return ()
 
 
 def _default_start(f: Callable[..., Any], bounds: Any) -> np.ndarray:

@@ -1,0 +1,1 @@
+"""The search for the starts of a fit. `../starts.py` puts its parts together."""

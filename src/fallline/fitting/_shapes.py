@@ -1,0 +1,60 @@
+"""Standard peaks and edges in formulas. Each expands into a tree of elementary functions.
+
+The arguments of the peaks are those of lmfit's line shapes, in the same order: the amplitude is the area.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+from .formula_functions import Tree
+
+__all__ = ["SHAPES", "voigt_widths"]
+
+_SQRT_2PI = math.sqrt(2 * math.pi)
+
+
+def _gaussian(x: Tree, area: Tree, center: Tree, sigma: Tree) -> Tree:
+    exponent = ("*", -0.5, ("^", ("/", ("-", x, center), sigma), 2))
+    return ("*", ("/", area, ("*", _SQRT_2PI, sigma)), ("exp", exponent))
+
+
+def _lorentzian(x: Tree, area: Tree, center: Tree, gamma: Tree) -> Tree:
+    denominator = ("+", ("^", ("-", x, center), 2), ("^", gamma, 2))
+    return ("/", ("*", ("/", area, math.pi), gamma), denominator)
+
+
+def _voigt(x: Tree, area: Tree, center: Tree, sigma: Tree, gamma: Tree) -> Tree:
+    width = ("*", math.sqrt(2), sigma)
+    profile = ("voigt", ("/", ("-", x, center), width), ("/", gamma, width))
+    return ("*", ("/", area, ("*", _SQRT_2PI, sigma)), profile)
+
+
+def _step(x: Tree, height: Tree, center: Tree, width: Tree) -> Tree:
+    return ("*", ("/", height, 2), ("+", 1, ("erf", ("/", ("-", x, center), width))))
+
+
+def _logistic(x: Tree, height: Tree, center: Tree, width: Tree) -> Tree:
+    return ("*", height, ("expit", ("/", ("-", x, center), width)))
+
+
+SHAPES: dict[str, Callable[..., Tree]] = {
+    "gaussian": _gaussian,
+    "lorentzian": _lorentzian,
+    "voigt": _voigt,
+    "step": _step,
+    "logistic": _logistic,
+}
+"""The tree of each shape as a function of the trees of its arguments."""
+
+
+def voigt_widths(tree: Tree) -> set[str]:
+    """Names that are a width of a Voigt profile. They must not be negative: the profile then grows as exp(γ²/2σ²)."""
+    match tree:
+        case ("voigt", _, ("/", gamma, ("*", _, sigma))):
+            return {width for width in (gamma, sigma) if isinstance(width, str)}
+        case (_, *parts):
+            return set[str]().union(*map(voigt_widths, parts))
+        case _:
+            return set()
