@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from . import _deprecated  # first: its import hook must see the modules below
 from .certification.certify import certify, escape
+from .core._proof import Proof
 from .core.calls import Calls
 from .core.certificate import Certificate, Verdict
 from .core.checkpoint import Checkpoint, CheckpointError, read_checkpoint
@@ -33,6 +34,7 @@ from .diagnosis.monitor import Monitor
 from .fitting.fit import fit
 from .fitting.many import Fits
 from .fitting.result import Fit
+from .solvers._global_minimize import global_minimize
 from .solvers.minimize import minimize
 from .solvers.race import Race, race
 from .solvers.saving import load, save
@@ -77,6 +79,7 @@ __all__ = [
     "Oracles",
     "Problem",
     "Progress",
+    "Proof",
     "Race",
     "Residuals",
     "RunError",
@@ -96,6 +99,7 @@ __all__ = [
     "escape",
     "evaluate",
     "fit",
+    "global_minimize",
     "gradient_norm",
     "load",
     "minimize",

@@ -9,17 +9,19 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
+from .._global.explorers import latin_hypercube
 from ..core import inputs, trees
 from ..core.certificate import Certificate
-from ..core.errors import InputError
+from ..core.errors import InputError, check_count
 from ..core.progress import Bar
 from ..core.status import Ending
 from ..core.sweep import sweep
+from .problem.problem import HostProblem
 from .solver import LOWER, SEARCH_STEPS, DefaultSolver, Solved
 
-__all__ = ["flat_starts", "multistart"]
+__all__ = ["MAX_MINIMA", "drawn_starts", "flat_starts", "multistart"]
 
-_MAX_MINIMA = 10  # that are finished and certified
+MAX_MINIMA = 10  # that are finished and certified
 _SAME = 1e-4  # how close, in every coordinate, two points are that count as one
 _FAR = 100.0  # a coordinate that is so many times larger than the range of the starts has a far origin
 _MIN_SWEPT = 500  # starts from which one compiled sweep is quicker than a run for each
@@ -35,7 +37,7 @@ def multistart(solver: DefaultSolver, starts: np.ndarray) -> tuple[Solved, tuple
         for i, row in enumerate(rows):
             lengths = np.maximum(np.abs(row), np.where(sizes > 0, sizes, 1))
             lengths = np.where((ranges > 0) & (sizes > _FAR * ranges), _FAR * ranges, lengths)
-            if len(kept) < _MAX_MINIMA and all(np.any(np.abs(row - o) > _SAME * lengths) for o in kept.values()):
+            if len(kept) < MAX_MINIMA and all(np.any(np.abs(row - o) > _SAME * lengths) for o in kept.values()):
                 kept[i] = row
         return list(kept)
 
@@ -50,6 +52,20 @@ def multistart(solver: DefaultSolver, starts: np.ndarray) -> tuple[Solved, tuple
     proved = [(run.x, certificate) for run, certificate, _ in runs if certificate and certificate.is_minimum]
     minima = tuple(proved[i][1] for i in distinct([x for x, _ in proved]))
     return (converged or runs)[0], minima  # of equal ones, one that has converged
+
+
+def drawn_starts(problem: HostProblem, count: int, seed: int) -> np.ndarray:
+    """The problem's point and further flat ones: between two bounds, or around the point where one is missing."""
+    check_count("starts", count, 1)
+    point, random = problem.form.flatten(problem.like).astype(np.float64), np.random.default_rng(seed)
+    lower, upper = problem.lower, problem.upper
+    distances = 10 ** random.uniform(-0.5, 1, (count, 1))  # from a third of each variable's size to ten times it
+    around = point + distances * np.where(point == 0, 1, np.abs(point)) * random.standard_normal((count, len(point)))
+    fractions = latin_hypercube(random, count, len(point))
+    with np.errstate(invalid="ignore"):
+        around = np.where(around < lower, 2 * lower - around, np.where(around > upper, 2 * upper - around, around))
+        between = (1 - fractions) * lower + fractions * upper
+    return np.vstack([point, np.where(np.isfinite(between), between, around)])
 
 
 def flat_starts(point: PyTree, starts: PyTree) -> np.ndarray:

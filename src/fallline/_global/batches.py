@@ -13,7 +13,7 @@ from jaxtyping import Array, PyTree
 from ..core.errors import FalllineError, InputError, check_flag, in_one_line
 from .unit_cube import Point, Points, Values
 
-__all__ = ["Batches", "Workers", "compiled_in_blocks"]
+__all__ = ["Batches", "Workers", "called_with", "compiled_in_blocks"]
 
 Workers: TypeAlias = int | Callable[..., Iterable[object]]
 """A number of processes, −1 for one on each core, or a function like `map`."""
@@ -31,6 +31,11 @@ def compiled_in_blocks(function: Callable[[Array], Array]) -> Callable[[Points],
         return np.concatenate(blocks, dtype=np.float64)[: len(points)]
 
     return of_rows
+
+
+def called_with(function: Callable[..., object], args: tuple, x: PyTree) -> object:
+    """`function(x, *args)`. Unlike a closure, a partial of this can be sent to any process pool."""
+    return function(x, *args)
 
 
 class Batches:
@@ -56,8 +61,11 @@ class Batches:
         if vectorized and self._map is not None:
             raise InputError("workers", repr(workers), "1 with vectorized=True, where one call takes all points")
         self._function, self._argument, self._point = function, argument, point
-        self._is_vectorized, self._stop = vectorized, stop
-        self._label = getattr(function, "__name__", type(function).__name__)
+        self._is_vectorized, self.stop = vectorized, stop
+        named = (
+            function.args[0] if isinstance(function, functools.partial) and function.func is called_with else function
+        )
+        self._label = getattr(named, "__name__", type(named).__name__)
         self.answers_in_jax = False
         self.compiled: Callable[[Points], np.ndarray] | None = None
         self.calls, self.undefined = 0, 0
@@ -83,7 +91,7 @@ class Batches:
         if self._map is not None and len(points) > 1:
             answers = self._map(self._function, list(map(self._point, points)))
         else:
-            answers = (self._function(self._point(row)) for row in points if not self._stop())
+            answers = (self._function(self._point(row)) for row in points if not self.stop())
         return np.array([self._real(answer, 1)[0] for answer in answers])
 
     def _real(self, answer: object, count: int) -> Values:

@@ -32,7 +32,7 @@ def descend(objective: CubeObjective, start: Point) -> None:
         "ftol": 0.0,
         "gtol": 0.0,
     }
-    bounds = optimize.Bounds(np.zeros(len(start)), np.ones(len(start)))
+    bounds = optimize.Bounds(0.0, 1.0)
     with contextlib.suppress(_Ended):
         optimize.minimize(
             descent.scaled, start, jac=True, method="L-BFGS-B", bounds=bounds, callback=descent.judge, options=options

@@ -7,8 +7,9 @@ import numpy as np
 from jaxtyping import Array
 
 from .compiling import one_off
+from .errors import InputError
 
-__all__ = ["folded_key", "split_keys"]
+__all__ = ["folded_key", "seed_of", "split_keys"]
 
 _fold_in = one_off(jax.random.fold_in)
 
@@ -16,6 +17,16 @@ _fold_in = one_off(jax.random.fold_in)
 def folded_key(key: Array, number: int) -> Array:
     """`jax.random.fold_in`."""
     return _fold_in(key, np.uint32(number))
+
+
+def seed_of(key: Array | int) -> int:
+    """A seed for NumPy, from a seed or a key of `jax.random`."""
+    if isinstance(key, int | np.integer) and not isinstance(key, bool):
+        return int(key) % 2**64
+    try:
+        return int.from_bytes(np.asarray(jax.random.key_data(key)).tobytes(), "little")
+    except TypeError:
+        raise InputError("key", repr(key), "a key of jax.random, or a whole number") from None
 
 
 @one_off

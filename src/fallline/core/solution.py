@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any, Literal
 
 import equinox as eqx
@@ -10,6 +11,7 @@ import jax.core
 import numpy as np
 from jaxtyping import PyTree
 
+from ._proof import Proof
 from .calls import Calls
 from .errors import InputError, RunError, is_traced
 from .records import aligned, in_words
@@ -42,6 +44,7 @@ class Solution(eqx.Module, Result):
     - `derivatives`: in words, how the default solver has computed them.
     - `lanes`: for a sweep, a label for each solver.
     - `minima`: for a multistart run, the certificates of the distinct minima, the lowest first.
+    - `proof`: what `global_minimize` has shown about all points between the bounds; `lower_bound` is its result.
     - `is_final`: for a small run that reached no tolerance, whether a search around `x` gained less than 3% of the
       value, and little beside the run's late changes; None without such a search.
     - `success`: whether the run converged or `is_final`; `warnings`: reasons why `x` may be unreliable; `quality`: the
@@ -66,6 +69,12 @@ class Solution(eqx.Module, Result):
     derivatives: str = eqx.field(static=True, default="", kw_only=True)
     x64: PyTree = eqx.field(default=None, kw_only=True)
     is_final: Any = eqx.field(default=None, kw_only=True)
+    proof: Proof | None = eqx.field(static=True, default=None, kw_only=True)
+
+    @property
+    def lower_bound(self) -> float:
+        """A value that no feasible point between the bounds is below; −∞ where nothing is known."""
+        return -math.inf if self.proof is None else self.proof.lower_bound
 
     @property
     def success(self) -> Any:
@@ -79,6 +88,8 @@ class Solution(eqx.Module, Result):
     def quality(self) -> Quality | None:
         """The first metric at `x`, compared with its initial value; None where that is not known."""
         name = next((name for name in ("value", *self.measures) if name in self.measures), None)
+        if self.proof is not None:  # a global search has no initial point
+            return None
         if name is None or name not in self.history or is_traced(self.measures) or np.ndim(self.measures[name]):
             return None
         return Quality(
@@ -119,6 +130,8 @@ class Solution(eqx.Module, Result):
         if self.certificate is not None:
             lines.append(f"{self.certificate.verdict}: {self.certificate.reason}")
             lines += [f"active: {self.certificate.held}"] if self.certificate.multipliers else []
+        if self.proof is not None:
+            lines.append(str(self.proof))
         if self.uncertainty is not None:
             lines.append(str(self.uncertainty))
         if len(self.minima) > 1:

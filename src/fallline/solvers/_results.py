@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import time
 
+import jax
 import numpy as np
+from jaxtyping import PyTree
 
 from .._engine.loop import HostState
 from .._engine.problem.active_set import ActiveSet
@@ -13,12 +16,13 @@ from .._engine.problem.differences import Numerical
 from .._engine.problem.problem import HostProblem
 from .._engine.solver import DefaultSolver, Solved
 from ..core.certificate import Certificate
+from ..core.progress import compile_clock
 from ..core.solution import Solution
 from ..core.status import Ending
 from ._intervals import Profiler, at_bounds, refit
 from .covariance import uncertainty
 
-__all__ = ["solution_of"]
+__all__ = ["delivered", "solution_of"]
 
 
 def solution_of(solver: DefaultSolver, solved: Solved, minima: tuple[Certificate, ...] = ()) -> Solution:
@@ -53,6 +57,23 @@ def solution_of(solver: DefaultSolver, solved: Solved, minima: tuple[Certificate
         derivatives="; ".join(derivatives),
         x64=problem.rebuild(problem.tree(run.x)) if problem.dtype == np.float64 else None,
     )
+
+
+def delivered(found: Solution, problem: HostProblem, began: float, compiled_before: float) -> Solution:
+    """The solution with the time of the call, and with JAX's arrays.
+
+    Call it after the block of `hosted`, so that the arrays get the precision that the user has chosen.
+    """
+    with np.errstate(over="ignore"):
+        x, aux = jax.tree.map(_in_users_precision, (found.state.x, found.aux))
+    seconds = time.perf_counter() - began
+    compiling = min(seconds, compile_clock.seconds - compiled_before)
+    return dataclasses.replace(found, x=problem.rebuild(x), aux=aux, seconds=seconds, compile_seconds=compiling)
+
+
+def _in_users_precision(leaf: PyTree) -> PyTree:
+    is_numbers = isinstance(leaf, np.ndarray) or (isinstance(leaf, jax.Array) and leaf.dtype.kind in "biufc")
+    return jax.device_put(np.asarray(leaf)) if is_numbers else leaf
 
 
 def _multipliers(problem: HostProblem, solved: Solved) -> np.ndarray | None:

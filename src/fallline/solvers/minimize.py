@@ -15,11 +15,12 @@ from jaxtyping import Array, PyTree
 
 from .._engine.compiled_solver import DEFAULT_STEPS, CompiledSolver
 from .._engine.loop import RunOptions
-from .._engine.multistart import flat_starts, multistart
+from .._engine.multistart import drawn_starts, flat_starts, multistart
 from .._engine.problem.programs import NO_DERIVATIVE
 from .._engine.problem.specification import ProblemSpec, full_precision, hosted
 from .._engine.solver import STEPS, DefaultSolver
 from ..core import loop
+from ..core._keys import seed_of
 from ..core.binding import check_against_plain_call
 from ..core.checkpoint import Checkpoint, CheckpointError, read_checkpoint
 from ..core.constrained import Constrained
@@ -38,7 +39,7 @@ from ..core.status import Ending
 from ..core.stopping import StoppingRule
 from ..core.stream import Stream
 from ..parts.tuning.tuned import Tuned
-from ._results import solution_of
+from ._results import delivered, solution_of
 from .review import reviewed
 
 __all__ = ["minimize"]
@@ -84,8 +85,9 @@ def minimize(
     - `constraints`: a function `c(x, *args)` whose results should all be 0; or SciPy's `LinearConstraint` or
       `NonlinearConstraint`; or a list of these. An interior-point method solves such problems.
     - `fixed`: what stays as it is in `x0`: flags in a pytree like `x0`, such as `{"c": True}`.
-    - `starts`: further initial points (multistart): a pytree like `x0` with one more leading axis. The
-      solution is the lowest minimum, and `minima` has the certificates of all that were found, up to 10.
+    - `starts`: further initial points (multistart): a pytree like `x0` with one more leading axis; or their number,
+      and they are drawn with `key`, between the bounds or else around `x0`. The solution is the lowest minimum, and
+      `minima` has the certificates of all that were found, up to 10. `global_minimize` searches more thoroughly.
     - `args`, `has_aux`: further arguments of the callable; whether it returns `(scalar, aux)`.
     - `steps`: the step limit: by default 10,000, or 1,000 for another solver.
     - `stop`: a stopping rule; `"auto"` takes the solver's own rule, `gradient_norm(1e-6)` for most; None runs to the
@@ -158,17 +160,14 @@ def minimize(
         default, start = DefaultSolver(host, limit, options), host.form.flatten(host.like).astype(np.float64)
         if starts is None:
             found = solution_of(default, default.solve(start, checkpoint))
+        elif isinstance(starts, int | np.integer) and not isinstance(starts, bool):
+            drawn = drawn_starts(host, int(starts), seed_of(0 if key is None else key))
+            found = solution_of(default, *multistart(default, drawn))
         else:
             found = solution_of(default, *multistart(default, flat_starts(host.like, starts)))
         if found.status.ending is Ending.DIVERGED and (prepared := host.traced()) is not None:
             debug(lambda: host.like, lambda x: prepared.declared.value_and_gradient(host.rebuild(x)))
-        x, aux = jax.tree.map(_on_host, (found.state.x, found.aux))
-    # Outside the block, JAX gives these arrays the precision that the user has chosen.
-    with np.errstate(over="ignore"):
-        x, aux = jax.tree.map(lambda a: jax.device_put(a) if isinstance(a, np.ndarray) else a, (x, aux))
-    seconds = time.perf_counter() - clock
-    compiling = min(seconds, compile_clock.seconds - compiled_before)
-    found = dataclasses.replace(found, x=host.rebuild(x), aux=aux, seconds=seconds, compile_seconds=compiling)
+    found = delivered(found, host, clock, compiled_before)
     if throw:
         return found.raise_for_status()
     warn_if_diverged(found.status)
@@ -196,10 +195,6 @@ def _tuned(
         with contextlib.suppress(CheckpointError, InputError):
             return found.continuing(read_checkpoint(checkpoint).arrays)
     return found
-
-
-def _on_host(leaf: Any) -> Any:
-    return np.asarray(leaf) if isinstance(leaf, jax.Array) and leaf.dtype.kind in "biufc" else leaf
 
 
 def _holds_float32(checkpoint: Checkpoint | str | Path | None) -> bool:

@@ -10,6 +10,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from ..core._proof import Proof
 from ..core.array_file import decoding, read_arrays, require, write_arrays
 from ..core.calls import Calls
 from ..core.certificate import Certificate, Verdict
@@ -21,7 +22,7 @@ from .covariance import Uncertainty
 
 __all__ = ["load", "save"]
 
-_RECORDS = {cls.__name__: cls for cls in (Certificate, Solution, Status, Sweep, Uncertainty)}
+_RECORDS = {cls.__name__: cls for cls in (Certificate, Proof, Solution, Status, Sweep, Uncertainty)}
 _PLAIN = (bool, int, float, str)
 _KIND = "solution"
 
@@ -106,7 +107,7 @@ def _encode(value: Any, arrays: list[np.ndarray]) -> Any:
         return {type(value).__name__: [_encode(item, arrays) for item in value]}
     if isinstance(value, Calls):
         return {"Calls": _encode(value.counts, arrays)}
-    if isinstance(value, Certificate | Solution | Status | Uncertainty):
+    if isinstance(value, Certificate | Proof | Solution | Status | Uncertainty):
         fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
         fields.pop("profiler", None)  # of an `Uncertainty`: the user's function is not stored
         return {type(value).__name__: {name: _encode(item, arrays) for name, item in fields.items()}}

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 from scipy.optimize import Bounds, OptimizeResult
 
+from ..._global.meter import Exhausted
 from ...core import inputs
 from ...core.errors import InputError
 from ...core.solution import Solution
@@ -45,10 +46,6 @@ def message(solution: Solution) -> str:
     certificate, ending = solution.certificate, f"{solution.status.name} at step {int(solution.steps)}"
     verdict = [f"{certificate.verdict}: {certificate.reason}"] if certificate else []
     return "; ".join([ending, *verdict, *solution.warnings])
-
-
-class Exhausted(BaseException):
-    """A function has been called as often as the user allows. It is no `Exception`, which the solver would wrap."""
 
 
 class Counted:

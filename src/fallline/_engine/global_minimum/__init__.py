@@ -1,0 +1,1 @@
+"""The global minimum of a `HostProblem`: `run` alternates between the search and the proof of `_global`."""

@@ -1,0 +1,98 @@
+"""The lowest feasible point so far, and the local minima that the default solver has met on the way."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from ...core.certificate import Certificate
+from ...core.status import OWN_TEST, Ending, Status
+from ..certificate.rule import default_tolerance
+from ..loop import Run, measures_of
+from ..multistart import MAX_MINIMA
+from ..solver import DefaultSolver, Solved
+
+__all__ = ["Incumbent"]
+
+_SAME = 1e-4  # of the box, or of a variable's size if that is less: two minima that are this close count as one
+_MIN_LENGTH = 1e-3  # of the box, as the size of a variable near 0
+_FEASIBILITY = 0.01  # of a certificate's tolerance; at the tolerance itself the value could be off by the whole gap
+
+
+class Incumbent:
+    """`x` and `value` of the best feasible point; `value` is infinite while there is none."""
+
+    def __init__(self, solver: DefaultSolver):
+        self.solver = solver
+        self.x: np.ndarray | None = None
+        self.value = np.inf
+        self._feasible: list[Solved] = []
+        self._infeasible: list[Solved] = []
+
+    def offer(self, x: np.ndarray, value: float) -> None:
+        """Keep a feasible point if it is lower."""
+        if value < self.value:
+            self.x, self.value = x, value
+
+    def descend(self, start: np.ndarray) -> None:
+        """Run the default solver from a point."""
+        if not self._is_known(start, self._feasible):
+            self.record(self.solver.solve(start))
+
+    def record(self, solved: Solved) -> None:
+        """Keep the end of a run."""
+        problem, run = self.solver.problem, solved.run
+        tolerance = max(_FEASIBILITY * default_tolerance(problem.rounding), 10 * problem.rounding)
+        if not np.isfinite(run.value):
+            return
+        if problem.constraints is not None and not problem.infeasibility(run.x) <= tolerance:
+            self._infeasible.append(solved)
+            return
+        self._feasible.append(solved)
+        self.offer(run.x, run.value)
+
+    def _is_known(self, x: np.ndarray, among: list[Solved]) -> bool:
+        return any(np.array_equal(x, solved.run.x) for solved in among)
+
+    def is_near_minimum(self, x: np.ndarray) -> bool:
+        """Whether a point is one of the minima that are already known."""
+        return any(self._is_same(x, solved.run.x) for solved in self._feasible)
+
+    def _is_same(self, x: np.ndarray, other: np.ndarray) -> bool:
+        widths = self.solver.problem.upper - self.solver.problem.lower
+        lengths = np.clip(np.abs(x), _MIN_LENGTH * widths, widths)
+        return bool(np.all(np.abs(x - other) <= _SAME * lengths))
+
+    def best(self, slack: float) -> Solved | None:
+        """The end of a run within `slack` of the best value, a converged one first; else the best point as it is.
+
+        Without a feasible point it is the least infeasible end, or None.
+        """
+        close = [solved for solved in self._feasible if solved.run.value <= self.value + slack]
+        if close:
+            return min(close, key=lambda solved: (solved.ending is not Ending.CONVERGED, solved.run.value))
+        if self.x is not None:
+            return Solved(self.unsolved(self.x, self.value))
+        return min(self._infeasible, key=lambda solved: float(solved.run.measures["infeasibility"]), default=None)
+
+    def unsolved(self, x: np.ndarray, value: float) -> Run:
+        """A point of the search as a run without steps or derivatives."""
+        problem = self.solver.problem
+        known = {"value": value, "infeasibility": 0.0 if x is self.x else np.nan}
+        measures = {name: problem.dtype.type(known.get(name, np.nan)) for name in measures_of(problem)}
+        history = {name: np.array([measure]) for name, measure in measures.items()} | {"step": np.zeros(1, int)}
+        cause = "the default solver has not finished at the lowest point of the search"
+        return Run(
+            x,
+            measures,
+            Status(np.int32(Ending.UNCERTIFIED), np.int32(0), np.int32(OWN_TEST), (), "search", cause),
+            history,
+        )
+
+    def minima(self, best: Solved) -> tuple[Certificate, ...]:
+        """The certificates of the distinct minima: that of `best`, and then the lowest first."""
+        kept: list[Solved] = []
+        for solved in (best, *sorted(self._feasible, key=lambda solved: solved.run.value)):
+            is_minimum = solved.certificate is not None and solved.certificate.is_minimum
+            if is_minimum and not any(self._is_same(solved.run.x, other.run.x) for other in kept):
+                kept.append(solved)
+        return tuple(solved.certificate for solved in kept[:MAX_MINIMA] if solved.certificate is not None)

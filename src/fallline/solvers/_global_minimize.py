@@ -1,0 +1,193 @@
+"""`global_minimize`: the lowest minimum between bounds, with a proof where JAX can trace the function."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+import math
+import time
+from collections.abc import Callable
+
+import jax
+import numpy as np
+from jaxtyping import Array, PyTree
+
+from .._engine.global_minimum.forms import is_compiled
+from .._engine.global_minimum.run import GAP, GlobalOptions, solve_globally
+from .._engine.problem.problem import HostProblem
+from .._engine.problem.specification import ProblemSpec, hosted
+from .._engine.solver import DefaultSolver
+from .._global.batches import Batches, Workers, called_with
+from .._global.meter import Meter
+from .._global.unit_cube import Points, Values
+from ..core import inputs, trees
+from ..core._keys import seed_of
+from ..core.debugging import allows_nonfinite
+from ..core.errors import InputError, check_count, check_flag, check_nonnegative, check_positive, is_transformed
+from ..core.host_functions import Flattener
+from ..core.problem import Problem
+from ..core.progress import check_progress, compile_clock
+from ..core.result import trial_runs
+from ..core.solution import Solution
+from ._results import delivered, solution_of
+
+__all__ = ["global_minimize"]
+
+_MIN_CALLS = 20  # preparing a function takes up to five, and a search needs a sample
+_FIRST_POINTS = 20  # that are tried for one at which the constraints have values
+
+
+@allows_nonfinite
+def global_minimize(
+    problem: Problem | Callable[..., PyTree],
+    lower: PyTree,
+    upper: PyTree,
+    *,
+    constraints: object = None,
+    args: tuple = (),
+    seconds: float | None = 60,
+    calls: int | None = None,
+    gap: float = GAP,
+    absolute_gap: float | None = None,
+    key: Array | int = 0,
+    workers: Workers = 1,
+    vectorized: bool = False,
+    progress: bool | str = "auto",
+) -> Solution:
+    """Find the lowest minimum between bounds, and prove that no point is lower.
+
+    Any function is searched, and its best points are finished and certified as by `minimize`. A function that JAX can
+    trace also gets a rigorous lower bound, by interval branch and bound. That is practical for up to about six
+    variables, and for more where the function is nearly convex or separable, or is a fit with linear parameters.
+
+    **Arguments:**
+    - `problem`: a callable `fn(x, *args) -> scalar`, NaN where it has no value; or a `Problem`, such as `Residuals`.
+    - `lower`, `upper`: finite bounds, as pytrees in the form of `x`. One of them may be a single number for all.
+    - `constraints`, `args`: as in `minimize`.
+    - `seconds`: the time limit, or None. The run ends earlier once the proof is complete, or the calls are spent.
+    - `calls`: the limit on the calls of a function that JAX cannot trace, finite differences included; for a traced
+      one, on the points of the search. By default a search without a proof takes 5,000 for each variable.
+    - `gap`: the distance between value and lower bound at which the proof is complete, relative to the value. Where
+      the objective varies by less than its value, it is relative to that variation.
+    - `absolute_gap`: the distance that suffices in any case. By default only a value of nearly 0 gets one: `gap`
+      itself, times the objective's variation if that is below 1.
+    - `key`: the seed of the search, or a key of `jax.random`.
+    - `workers`: the number of processes that evaluate a costly function in the search, −1 for all cores; or a function
+      like `map`.
+    - `vectorized`: the function takes arrays with a last axis of points, and returns a value for each, as in SciPy.
+    - `progress`: a bar with value and gap on stderr; `"auto"` shows it in a terminal after a second.
+
+    **Returns:** a `Solution`. Its verdict is `Verdict.GLOBAL_MINIMUM` only with a proof. No feasible point within the
+    bounds is below its `lower_bound`, which is −∞ where nothing is known. `proof` has the gap, its history, and the
+    reason if it is open. `minima` has the certificates of up to ten distinct minima. At the time limit, at the limit
+    of memory and after the first Ctrl-C, the result is the best point and the bound so far.
+
+    **Raises:** `InputError` where an argument cannot be used, where the function fails, and where it has no value at
+    any point that is tried.
+
+    **Example:** This function has about 100 local minima.
+
+    ```pycon
+    >>> import jax.numpy as jnp
+    >>> import fallline as fl
+    >>> ripples = lambda x: jnp.sum((x - 1) ** 2 - 10 * jnp.cos(2 * jnp.pi * x))
+    >>> found = fl.global_minimize(ripples, lower=[-5, -5], upper=5)
+    >>> print(found.x.round(3), found.certificate.verdict, round(found.lower_bound, 3))
+    [1. 1.] global minimum -20.0
+    ```
+    """
+    began, compiled_before = time.perf_counter(), compile_clock.seconds
+    if is_transformed():
+        raise InputError("problem", "a call inside jit, vmap or a derivative", "one outside; minimize works inside")
+    options = _options(seconds, calls, gap, absolute_gap, key, progress)
+    lower, upper = _box(lower, upper)
+    check_flag("vectorized", vectorized)
+    is_function = callable(problem) and not isinstance(problem, Problem)
+    if not is_function and (workers != 1 or vectorized):
+        raise InputError("problem", type(problem).__name__, "a plain function, with workers or vectorized")
+    meter = Meter(problem, vectorized=vectorized) if is_function else None
+
+    with contextlib.ExitStack() as stack, trial_runs():
+        spec = ProblemSpec(meter or problem, None, args, constraints=constraints, lower=lower, upper=upper)
+        host = _hosted(stack, spec, options.seed)
+        objective = None
+        if meter is not None and (workers != 1 or vectorized or not is_compiled(host)):
+            function = functools.partial(called_with, meter.function, args) if args else meter.function
+            objective = _by_rows(function, host, workers, vectorized)
+        options = dataclasses.replace(options, meter=None if is_compiled(host) else meter)
+        found = solve_globally(host, options, began, objective=objective)
+        solution = solution_of(DefaultSolver(host), found.solved, found.minima)
+    return delivered(dataclasses.replace(solution, proof=found.proof), host, began, compiled_before)
+
+
+def _options(
+    seconds: float | None,
+    calls: int | None,
+    gap: float,
+    absolute_gap: float | None,
+    key: Array | int,
+    progress: bool | str,
+) -> GlobalOptions:
+    if seconds is not None and seconds != math.inf:
+        check_positive("seconds", seconds)
+    if calls is not None:
+        check_count("calls", calls, _MIN_CALLS)
+    check_nonnegative("gap", gap)
+    if absolute_gap is not None:
+        check_nonnegative("absolute_gap", absolute_gap)
+    check_progress(progress)
+    limit = math.inf if seconds is None else float(seconds)
+    return GlobalOptions(limit, calls and int(calls), float(gap), absolute_gap, seed_of(key), progress)
+
+
+def _box(lower: PyTree, upper: PyTree) -> tuple[PyTree, PyTree]:
+    """Both bounds as pytrees of the same form, with finite float64 arrays."""
+    expected = "finite numbers: a global search needs a box"
+    converted = []
+    for name, given in (("lower", lower), ("upper", upper)):
+        tree = inputs.as_unrounded_arrays(given)
+        if not jax.tree.leaves(tree):
+            raise InputError(name, repr(given), expected)
+        convert = functools.partial(inputs.as_float64, name, expected=expected)
+        converted.append(jax.tree.map(convert, tree, is_leaf=lambda leaf: leaf is None))
+    lower, upper = converted
+    if isinstance(lower, np.ndarray) and not lower.ndim:
+        lower = jax.tree.map(lambda _, number=lower: number, upper)
+    if isinstance(upper, np.ndarray) and not upper.ndim:
+        upper = jax.tree.map(lambda _, number=upper: number, lower)
+    try:
+        return (
+            jax.tree.map(lambda a, b: np.broadcast_arrays(a, b)[0].copy(), lower, upper),
+            jax.tree.map(lambda a, b: np.broadcast_arrays(a, b)[1].copy(), lower, upper),
+        )
+    except ValueError:
+        raise InputError("upper", trees.describe(upper), f"the form of lower, {trees.describe(lower)}") from None
+
+
+def _hosted(stack: contextlib.ExitStack, spec: ProblemSpec, seed: int) -> HostProblem:
+    """The problem at a random point of its box. The center is often a special point, such as a pole."""
+    form, random = Flattener(spec.lower), np.random.default_rng(seed)
+    lower, upper = form.flatten(spec.lower), form.flatten(spec.upper)
+    attempts = _FIRST_POINTS
+    while True:
+        fractions = random.random(len(lower))
+        x0 = form.unflatten((1 - fractions) * lower + fractions * upper)
+        try:
+            return stack.enter_context(hosted(dataclasses.replace(spec, x0=x0)))
+        except InputError as error:
+            attempts -= 1
+            if not attempts or error.argument != "constraints":
+                raise
+
+
+def _by_rows(
+    function: Callable[[PyTree], object], host: HostProblem, workers: Workers, vectorized: bool
+) -> Callable[[Points, Callable[[], bool]], Values]:
+    batches = Batches(function, "problem", host.form.unflatten, workers=workers, vectorized=vectorized)
+
+    def values(points: Points, stop: Callable[[], bool]) -> Values:
+        batches.stop = stop
+        return batches(points)
+
+    return values
