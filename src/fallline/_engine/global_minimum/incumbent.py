@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import time
+
 import numpy as np
 
 from ...core.certificate import Certificate
+from ...core.progress import compile_clock
 from ...core.status import OWN_TEST, Ending, Status
 from ..certificate.rule import default_tolerance
 from ..loop import Run, measures_of
@@ -13,6 +16,7 @@ from ..solver import DefaultSolver, Solved
 
 __all__ = ["Incumbent"]
 
+_SHORT_STEPS = 200  # enough to follow the curved valley of an exponential fit
 _SAME = 1e-4  # of the box, or of a variable's size if that is less: two minima that are this close count as one
 _MIN_LENGTH = 1e-3  # of the box, as the size of a variable near 0
 _FEASIBILITY = 0.01  # of a certificate's tolerance; at the tolerance itself the value could be off by the whole gap
@@ -33,10 +37,27 @@ class Incumbent:
         if value < self.value:
             self.x, self.value = x, value
 
-    def descend(self, start: np.ndarray) -> None:
-        """Run the default solver from a point."""
-        if not self._is_known(start, self._feasible):
-            self.record(self.solver.solve(start))
+    def descend(self, start: np.ndarray, seconds: float) -> None:
+        """A short run of the default solver without a certificate, which only looks for a lower value."""
+        self.record(Solved(self._limited(seconds).run(start, _SHORT_STEPS)))
+
+    def finish(self, start: np.ndarray, seconds: float) -> None:
+        """A whole run of the default solver, with its certificate."""
+        if not any(solved.certificate and np.array_equal(start, solved.run.x) for solved in self._feasible):
+            self.record(self._limited(seconds).solve(start))
+
+    def _limited(self, seconds: float) -> DefaultSolver:
+        """The solver with a limit on its time, in which compiling does not count."""
+
+        def spent() -> float:
+            return time.perf_counter() - compile_clock.seconds
+
+        deadline = spent() + seconds
+        return DefaultSolver(self.solver.problem, each_step=lambda *_: spent() > deadline)
+
+    def other_starts(self) -> list[np.ndarray]:
+        """The ends of the short runs, the lowest first."""
+        return [solved.run.x for solved in sorted(self._feasible, key=lambda solved: solved.run.value)]
 
     def record(self, solved: Solved) -> None:
         """Keep the end of a run."""
@@ -50,12 +71,9 @@ class Incumbent:
         self._feasible.append(solved)
         self.offer(run.x, run.value)
 
-    def _is_known(self, x: np.ndarray, among: list[Solved]) -> bool:
-        return any(np.array_equal(x, solved.run.x) for solved in among)
-
     def is_near_minimum(self, x: np.ndarray) -> bool:
         """Whether a point is one of the minima that are already known."""
-        return any(self._is_same(x, solved.run.x) for solved in self._feasible)
+        return any(self._is_same(x, solved.run.x) for solved in self._feasible if solved.certificate)
 
     def _is_same(self, x: np.ndarray, other: np.ndarray) -> bool:
         widths = self.solver.problem.upper - self.solver.problem.lower
@@ -63,11 +81,11 @@ class Incumbent:
         return bool(np.all(np.abs(x - other) <= _SAME * lengths))
 
     def best(self, slack: float) -> Solved | None:
-        """The end of a run within `slack` of the best value, a converged one first; else the best point as it is.
+        """The certified end of a run within `slack` of the best value, a converged one first; else the best point as it is.
 
         Without a feasible point it is the least infeasible end, or None.
         """
-        close = [solved for solved in self._feasible if solved.run.value <= self.value + slack]
+        close = [solved for solved in self._feasible if solved.certificate and solved.run.value <= self.value + slack]
         if close:
             return min(close, key=lambda solved: (solved.ending is not Ending.CONVERGED, solved.run.value))
         if self.x is not None:

@@ -13,7 +13,8 @@ import numpy as np
 
 from ..._global.meter import Exhausted, Meter
 from ..._global.proof.bounds import Bounder
-from ..._global.proof.branch_and_bound import MAX_BYTES, BranchAndBound
+from ..._global.proof.branch_and_bound import BranchAndBound
+from ..._global.proof.open_boxes import MAX_BYTES
 from ..._global.search import search_box
 from ..._global.unit_cube import Points, Values
 from ...core._proof import Proof
@@ -24,7 +25,7 @@ from ...core.status import OWN_TEST, Ending
 from ...core.tracing._expression_graph import Untranslatable
 from ..multistart import MAX_MINIMA
 from ..problem.problem import HostProblem
-from ..solver import SEARCH_STEPS, DefaultSolver, Solved
+from ..solver import DefaultSolver, Solved
 from .forms import Sampler, bounder_of, is_compiled
 from .incumbent import Incumbent
 
@@ -33,10 +34,12 @@ __all__ = ["GAP", "GlobalOptions", "GlobalSolved", "solve_globally"]
 GAP = 1e-6  # the tolerance of a local certificate
 _CALLS_PER_VARIABLE = 5000  # of a search without a proof, as in `blackbox.search`
 _FIRST_CALLS_PER_VARIABLE = 300  # of the search before a proof, which finds lower points itself
-_SEARCH_SHARE = 0.15  # of the time, for further searches and local runs while a proof is open
+_SEARCH_SHARE = 0.1  # of the time for further searches, and as much for local runs, while a proof is open
 _FINISH_SHARE = 0.2  # of calls and time at most, for the default solver after a search without a proof
 _NOISE_CALLS = 3  # with which the result checks whether the function is noisy
 _GRACE = 1.0  # seconds that the last local run may take beyond the limit
+_MIN_SHORT, _SHORT_SHARE = 0.3, 0.03  # seconds of a short local run: at least, and as a share of the time so far
+_FIRST_STARTS = 3  # of local runs after a search, whose penalty and cut descents rank its points only roughly
 _MAX_STUCK = 1000  # boxes too small to split, after which the gap is given up
 _MAX_ROUNDING = 1000.0  # gaps; rounding errors of the value up to this size widen the tolerance
 _MAX_RECORDS = 2000  # of the history; then every second one is dropped
@@ -95,7 +98,7 @@ class _GlobalRun:
         self._problem, self._options, self._began = problem, options, began
         self._interrupted, self._bar = interrupted, bar
         self._sampler = Sampler(problem, objective and (lambda points: objective(points, self._must_stop)))
-        self._incumbent = Incumbent(DefaultSolver(problem, 3 * SEARCH_STEPS, each_step=lambda *_: self._is_overdue()))
+        self._incumbent = Incumbent(DefaultSolver(problem))
         self._random = np.random.default_rng(options.seed)
         self._searched, self._least_seen = 0, np.inf
         self._spread = np.inf  # between typical values and the best one
@@ -180,12 +183,25 @@ class _GlobalRun:
         return points
 
     def _descend(self, starts: Points) -> None:
-        """Local runs from the first point, and from the others that are new, while there is time."""
-        for place, start in enumerate(starts):
-            if place and self._must_stop():
+        """Short local runs. At kinks, which the default solver is slow to prepare for, the search is enough."""
+        if self._problem.constraints is not None or self._problem.objective.function.is_smooth:
+            for start in starts:
+                if not self._must_stop():
+                    self._incumbent.descend(start, max(_MIN_SHORT, _SHORT_SHARE * self._elapsed))
+
+    def _finish(self, starts: Points, seconds: float) -> None:
+        """Certify the best point within `seconds`, and other minima while that adds little to the time."""
+        incumbent = self._incumbent
+        if incumbent.x is not None:
+            incumbent.finish(incumbent.x, seconds)
+        began, allowance = self._elapsed, max(_MIN_SHORT, _FINISH_SHARE * self._elapsed)
+        others = [*incumbent.other_starts()[:MAX_MINIMA], *starts[:MAX_MINIMA]]
+        for start in others:
+            is_needed = incumbent.x is None
+            if self._must_stop() or (self._elapsed > began + allowance and not is_needed):
                 return
-            if not place or not self._incumbent.is_near_minimum(start):
-                self._incumbent.descend(start)
+            if not incumbent.is_near_minimum(start):
+                incumbent.finish(start, seconds if is_needed else allowance)
 
     def _search_alone(self) -> None:
         """One search with nearly all calls and time, and local runs with the rest."""
@@ -200,7 +216,9 @@ class _GlobalRun:
             meter.limit = math.inf if options.calls is None else options.calls - self._searched - _NOISE_CALLS
             meter.stop = lambda: self._interrupted() or self._is_overdue()
         with contextlib.suppress(Exhausted):
-            self._descend(starts[:MAX_MINIMA])
+            if self._problem.constraints is not None:
+                self._descend(starts[:_FIRST_STARTS])
+            self._finish(starts, max(options.seconds - self._elapsed, _GRACE))
         if meter is not None:
             meter.limit, meter.stop = math.inf, lambda: False
         self._record()
@@ -212,8 +230,8 @@ class _GlobalRun:
         budget = self._options.calls or math.inf
         calls = _FIRST_CALLS_PER_VARIABLE * len(self._problem.lower)
         starts = self._search(int(min(calls, budget)), _SEARCH_SHARE * self._options.seconds)
-        self._descend(starts[: 1 if self._problem.constraints is None else 3])
-        heuristic_seconds, measured_at = self._elapsed, None
+        self._descend(starts[:_FIRST_STARTS])
+        proof_began, descending, searching, measured_at = self._elapsed, 0.0, 0.0, None
         while not (obstacle := self._obstacle(tree)) and not tree.is_empty:
             if self._incumbent.x is not measured_at and (measured_at := self._incumbent.x) is not None:
                 lower, upper = bounder.value_range(measured_at)
@@ -222,23 +240,21 @@ class _GlobalRun:
             self._lower_bound = tree.lower_bound
             self._record()
 
-            before = self._elapsed
-            has_time = heuristic_seconds < _SEARCH_SHARE * before
-            self._examine(candidates, has_time)
-            if has_time and self._searched < budget and not tree.is_empty:
-                calls *= 2
-                found = self._search(int(min(calls, budget - self._searched)), _SEARCH_SHARE * before)
-                self._descend(found[: 1 if self._problem.constraints is None else 2])
-            heuristic_seconds += self._elapsed - before
+            before, allowance = self._elapsed, _SEARCH_SHARE * (self._elapsed - proof_began)
+            self._examine(candidates, may_explore=descending < allowance)
+            descending += self._elapsed - before
+            if searching + _MIN_SHORT < allowance and self._searched < budget and not tree.is_empty:
+                before, calls = self._elapsed, 2 * calls
+                self._descend(self._search(int(min(calls, budget - self._searched)), allowance)[:_FIRST_STARTS])
+                searching += self._elapsed - before
         self._lower_bound = tree.lower_bound
-        if self._incumbent.x is not None:
-            self._descend(np.array([self._incumbent.x, *starts[1:MAX_MINIMA]]))
+        self._finish(starts, _GRACE)
         self._record()
         if self._lower_bound >= self._cutoff or (tree.is_empty and not tree.stuck):
             return ""
         return obstacle or _stuck_at(tree)
 
-    def _examine(self, candidates: Points, has_time: bool) -> None:
+    def _examine(self, candidates: Points, *, may_explore: bool) -> None:
         """Look for a lower value at midpoints of open boxes, and descend from one."""
         if not len(candidates):
             return
@@ -250,9 +266,9 @@ class _GlobalRun:
         is_clearly_lower = values[best] < self._cutoff
         incumbent.offer(candidates[best], float(values[best]))
         if is_clearly_lower and np.isfinite(values[best]):
-            incumbent.descend(candidates[best])
-        elif has_time:
-            incumbent.descend(candidates[self._random.integers(len(candidates))])
+            self._descend(candidates[[best]])
+        elif may_explore:
+            self._descend(candidates[self._random.integers(len(candidates), size=1)])
 
     def _obstacle(self, tree: BranchAndBound) -> str:
         if self._interrupted():

@@ -22,6 +22,7 @@ from ...core.tracing._expression_graph import ExpressionGraph
 from .enclose import enclose, gathered
 from .intervals import EPS, TINY, Interval, down
 from .multipliers import Relaxation, multipliers
+from .propagation import narrowed
 from .schedule import Operand, Schedule, combination, rounded
 from .taylor import NOWHERE, Model, Monomial
 
@@ -36,12 +37,15 @@ _CONVEX_WEIGHT = 0.1  # of quadratic terms in the choice of a variable, where th
 class Bounds(NamedTuple):
     """What is known of each box.
 
-    **Fields:** `lower` — the bound, infinite without a feasible point; `slope`, `at_corner` — the objective is at least
+    **Fields:** `lower` — the bound, infinite without a feasible point; `least`, `most` — the corners of the part in
+    which a feasible point can be at or below the cutoff, crossed if there is none; `slope`, `at_corner` — the objective is at least
     at_corner + Σ (slopeⱼdⱼ + |slopeⱼ|); `blame` — each variable's share of the overestimation; `estimate` — about the
     value at the midpoint; `work` — numbers computed for one box.
     """
 
     lower: np.ndarray
+    least: np.ndarray
+    most: np.ndarray
     slope: np.ndarray
     at_corner: np.ndarray
     blame: np.ndarray
@@ -109,13 +113,23 @@ class Bounder:
         lower = np.where(objective.defined == NOWHERE, np.inf, objective.range.lower)[0]
         lower = np.where(self._is_infeasible(results), np.inf, np.broadcast_to(lower, count))
         estimate = np.broadcast_to(objective.center[0] + objective.error[0], count)
-        found = Bounds(lower, np.zeros((count, n)), np.full(count, -np.inf), np.zeros((count, n)), estimate, work)
+        found = Bounds(
+            lower,
+            *map(np.copy, boxes),
+            np.zeros((count, n)),
+            np.full(count, -np.inf),
+            np.zeros((count, n)),
+            estimate,
+            work,
+        )
 
         kept = np.flatnonzero(lower <= cutoff)
         if not len(kept):
             return found
+        found.least[kept], found.most[kept] = self._narrowed(results, boxes, kept, cutoff)
+        kept = kept[(found.least[kept] <= found.most[kept]).all(axis=1)]
         found.blame[kept] = self._blame(results, kept, n, cutoff)
-        if not np.isfinite(cutoff):
+        if not np.isfinite(cutoff) or not len(kept):
             return found
         lagrangian = None
         if self._rows:
@@ -130,6 +144,13 @@ class Bounder:
         center = _below(model.center - model.error, np.abs(model.center) + model.error, 1)
         _record(found, kept, *_convex_bound(_Quadratic(center[:, 0], model.terms[:, 0]), monomials, n, cutoff))
         return found
+
+    def _narrowed(self, results: list[Model], boxes: Interval, kept: np.ndarray, cutoff: float) -> Interval:
+        allowed = [(self._objective[0][0], Interval(np.full((1, 1), -np.inf), np.full((1, 1), cutoff)))]
+        for operand, positions in self._constraints:
+            allowed.append((operand, Interval(*(limit[positions, None] for limit in self._limits))))
+        ranges = [Interval(*(a if a.shape[1] == 1 else a[:, kept] for a in model.range)) for model in results]
+        return narrowed(self._schedule.steps, ranges, allowed, Interval(boxes.lower[kept], boxes.upper[kept]))
 
     def _is_infeasible(self, results: list[Model]) -> np.ndarray:
         is_infeasible = np.zeros(1, bool)

@@ -39,6 +39,8 @@ NOWHERE, SOMEWHERE, EVERYWHERE = (np.full((1, 1), level, np.int8) for level in r
 
 _MAX_PAIRS = 150  # products of linear terms that a rule keeps; beyond 12 variables they cost more than they gain
 _MAX_WEIGHT = 1e150  # of an error in `Shares`; sums of these do not overflow
+_WIDTH_AT_ZERO = 1.5  # a bisection halves a factor that contains 0, as it does one whose ends differ by e^1.5
+_WIDTH_AT_POLE = 20.0  # the other factor matters only once the pole is excluded
 _INTERPOLATION = 0.07  # above max|s³ − s| / 3! = 0.0642, with room for rounding and for nodes that are off by `_SKEW`
 _SKEW = 1e-3  # largest rounding error of an interval's midpoint, relative to its radius, at which it is interpolated
 
@@ -231,12 +233,13 @@ def product(a: Model, b: Model) -> Model:
     blame = mixed([(from_a, a.blame), (from_b, b.blame), (own, a.influence), (own, b.influence)])
     bounds, defined = intervals.multiply(a.range, b.range), np.minimum(a.defined, b.defined)
     model = Model(bounds, center, terms, truncated + from_a + from_b + rounding, blame, defined)
+    return _tightened(model, lambda: mixed((_relative_width(u.range), u.influence) for u in (a, b)))
 
-    def influence() -> Shares:
-        widths = [(u.range.upper - u.range.lower) * v.range.magnitude for u, v in ((a, b), (b, a))]
-        return mixed(zip(widths, (a.influence, b.influence), strict=True))
 
-    return _tightened(model, influence)
+def _relative_width(bounds: Interval) -> np.ndarray:
+    """The width of the logarithm, which is what a factor adds to that of a product."""
+    width = np.where(bounds.mignitude > 0, np.log(bounds.magnitude / bounds.mignitude), _WIDTH_AT_ZERO)
+    return np.where(np.isfinite(bounds.magnitude), width, _WIDTH_AT_POLE)
 
 
 def square(u: Model) -> Model:
