@@ -37,7 +37,7 @@ _FOLDS = {"prod": "mul", "max": "max", "min": "min", "and": "and", "or": "or", "
 _MOVES = dict.fromkeys(names("gather dynamic_slice split unstack tile"), 1) | {"pad": 2, "dynamic_update_slice": 2}
 
 # Integers that depend on the point come from truth values. These operations keep them far from overflow.
-_OF_INTEGERS = names("add sub mul neg abs max min sign reduce_sum reduce_max reduce_min cumsum") | COMPARISONS
+_OF_INTEGERS = names("add sub mul neg abs max min clamp sign reduce_sum reduce_max reduce_min cumsum") | COMPARISONS
 _OF_FLAGS = names("and or not xor reduce_and reduce_or") | COMPARISONS
 _MAX_EXPONENTS = 8  # distinct constant exponents in one operation; each has a rule of its own, and is evaluated alone
 
