@@ -84,6 +84,15 @@ def test_a_gaussian_process_with_an_irrelevant_input_has_standard_errors():
     assert found.uncertainty.standard_errors[[0, 1, 4]] == pytest.approx([0.8532, 0.1853, 0.3094], rel=0.05)
 
 
+@pytest.mark.parametrize(
+    ("root", "start"),
+    [(lambda x, y: x * y - 2, [9.7, 6.0]), (lambda x, y: np.sin(50 * (x * x + y * y) ** 0.1 + 1), [8.4, -2.8])],
+)
+def test_a_curved_valley_of_zeros_is_a_success_by_differences(root, start):
+    found = fl.minimize(lambda p: root(*np.asarray(p)) ** 2, start, lower=-10, upper=10)
+    assert found.success and found.value < 1e-20
+
+
 def test_terms_that_cancel_are_no_kink():
     found = fs.minimize(lambda x: x[0] ** 4 + 4 * x[0] ** 3 + 4 * x[0] ** 2 + x[1] ** 2, [-4, 2], bounds=[(-5, 5)] * 2)
     assert found.success and found.x == pytest.approx([-2, 0], abs=1e-6)

@@ -99,6 +99,34 @@ def test_kinks_that_hide_a_way_down_are_no_minimum():
 
 
 @pytest.mark.slow
+def test_kinks_without_weight_on_their_piece_and_wrong_gradients_are_no_minimum():
+    """Each weight turns on one way down from 0, which no derivative of the piece with slopes at the centers shows."""
+
+    def loss(x, weights):
+        a = jnp.abs(x[:4])
+        hidden = jnp.stack([a[0] * a[1], jnp.abs(a[0] - a[1]), a[2], jax.lax.stop_gradient(x[3])])
+        return jnp.sum(x**2) + 0.5 * x[2] + jnp.abs(x[3]) - weights @ hidden
+
+    def is_certified(weights):
+        def problem(x):
+            return loss(x, np.array(weights))
+
+        return fl.certify(problem, np.zeros(4), lower=[-1, -1, 0, -1]).is_minimum
+
+    assert is_certified([0.0, 0.0, 0.0, 0.0])
+    assert not any(map(is_certified, 3 * np.eye(4)))
+
+
+@pytest.mark.slow
+def test_kinks_at_a_tiny_distance_count_in_tiny_units():
+    def loss(p):
+        return jnp.sum(jnp.abs(INPUTS @ p - 1e-19 * TARGETS))
+
+    assert not fl.certify(loss, np.zeros(4)).is_minimum
+    assert not fl.certify(loss, 1e-19 * np.linalg.lstsq(INPUTS, TARGETS)[0]).is_minimum
+
+
+@pytest.mark.slow
 def test_a_small_relu_network_ends_at_a_certified_point():
     random = np.random.default_rng(2)
     inputs = random.uniform(-2, 2, (100, 3))
@@ -122,5 +150,5 @@ def test_numpy_functions_with_kinks_reach_the_value(is_constrained):
         ball = {"type": "ineq", "fun": lambda x: 1 - np.abs(np.asarray(x)).sum()}
         found = fl.minimize(lambda x: np.sum((np.asarray(x) - [2, 0.5, -1.5]) ** 2), np.zeros(3), constraints=ball)
     else:
-        found = fl.minimize(lambda p: np.abs(INPUTS @ np.asarray(p) - TARGETS).sum(), np.zeros(4))
+        found = fl.minimize(lambda p: np.abs(INPUTS * [1, 1e4, 1, 1e2] @ np.asarray(p) - TARGETS).sum(), np.zeros(4))
     assert found.value == pytest.approx(3.375 if is_constrained else LOSSES["absolute"][1], rel=1e-6)

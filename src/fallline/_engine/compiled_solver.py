@@ -42,7 +42,7 @@ class CompiledSolver:
         """The method for the problem."""
         if isinstance(self.prepared.problem, Constrained):
             return InteriorPoint(self.lower, self.upper)
-        return TrustRegion(self.lower, self.upper, leaves_saddles=is_transformed())
+        return TrustRegion(self.lower, self.upper, leaves_saddles=is_transformed(), is_in_batch=is_transformed())
 
     def resume(self, start: PyTree, checkpoint: Checkpoint, saved: SavedRun) -> Solution:
         """The end of a stored run, without a certificate, by the method that it began with."""

@@ -20,7 +20,9 @@ __all__ = ["nonsmooth_search"]
 _ARMIJO, _WOLFE = 1e-4, 0.5  # c₁ and c₂ of Lewis and Overton
 _STEP = 1e-11  # of forward differences, relative; the search ends about so far from the kinks, and slopes keep 5 digits
 _MAX_TRIALS = 40  # halvings or doublings of one line search
-_OFFSET = 1e-3  # relative distance of a start from the best point, which is on kinks
+_OFFSET = 1e-2  # relative distance of a start from the best point, which is on kinks
+_PROBE = 1e-4  # relative distance over which the effect of a variable is measured, across the kinks at the point
+_MAX_UNIT = 10.0  # of a variable with little effect, relative to its size
 _MAX_ROUNDS = 6  # each from the best point, with a new matrix or a higher penalty
 _NEGLIGIBLE = 1e-9  # relative decrease of a round after which no other follows
 _FEASIBLE = 1e-8  # relative violation, a hundredth of a certificate's tolerance
@@ -33,11 +35,15 @@ class _Point(NamedTuple):
 
 
 class _Search:
-    """The merit function f + Σ ν |excess|, at the nearest point within the bounds; `best` is its lowest point."""
+    """The merit function f + Σ ν |excess|, at the nearest point within the bounds; `best` is its lowest point.
+
+    BFGS works in the `units` of the variables. `steps` are those of their differences, relative to their sizes.
+    """
 
     def __init__(self, problem: HostProblem, x: np.ndarray, monitor: IterationMonitor):
         self.problem, self.monitor, self.best = problem, monitor, x
-        self.sizes = sizes_of(x) * (problem.lower < problem.upper)
+        self.units = self.sizes = sizes_of(x) * (problem.lower < problem.upper)
+        self.steps = np.full(len(x), _STEP)
         slopes = np.nan_to_num(np.abs(self._objective_gradient(self._beside(x, 0)))) * self.sizes
         self.change = float(slopes.sum()) or 1.0  # of the value, if each variable moves by its size
         self.penalties = np.zeros(0)
@@ -46,13 +52,26 @@ class _Search:
             self.penalties = 10 * self.change / np.where(changes > 0, changes, 1)
         self.best_merit = self.merit(x)
 
+    def _choose_units(self) -> None:
+        """Give each variable the unit over which it changes the merit by its own size, as raw columns of data need."""
+        x, sizes = self.best, sizes_of(self.best)
+        rises = np.zeros(len(x))
+        for i in np.flatnonzero(self.sizes).tolist():
+            move = _PROBE * sizes[i] * np.eye(1, len(x), i)[0]
+            points = self.problem.inside(x + move), self.problem.inside(x - move)
+            rises[i] = np.fmax.reduce([abs(self.merit(point) - self.best_merit) / _PROBE for point in points])
+        rises = np.nan_to_num(rises, posinf=0)
+        level = max(abs(self.best_merit), 1e-3 * float(np.median(rises))) or 1.0  # a merit near 0 is no measure
+        self.units = sizes * level / np.maximum(rises, level / _MAX_UNIT) * (self.sizes > 0)
+        self.steps = _STEP * np.maximum(self.units, np.abs(x)) / sizes
+
     def _beside(self, x: np.ndarray, seed: int) -> np.ndarray:
-        return self.problem.inside(x + _OFFSET * self.sizes * np.random.default_rng(seed).standard_normal(len(x)))
+        return self.problem.inside(x + _OFFSET * self.units * np.random.default_rng(seed).standard_normal(len(x)))
 
     def _objective_gradient(self, x: np.ndarray) -> np.ndarray:
         objective = self.problem.objective
         objective.calls["gradient"] += 1
-        jacobian = objective.function.rough_jacobian(x, _STEP)
+        jacobian = objective.function.rough_jacobian(x, self.steps)
         return objective.forces(x) @ jacobian if isinstance(objective, Squares) else jacobian[0]
 
     def _excess(self, x: np.ndarray) -> np.ndarray:
@@ -70,10 +89,11 @@ class _Search:
             self.best, self.best_merit = inside, merit
         gradient = self._objective_gradient(inside)
         if problem.constraints is not None and (excess := self._excess(inside)).any():
-            jacobian = problem.constraints.function.rough_jacobian(inside, _STEP)
+            jacobian = problem.constraints.function.rough_jacobian(inside, self.steps)
             gradient = gradient + (self.penalties * np.sign(excess)) @ jacobian
         side = np.sign(x - np.clip(x, problem.lower, problem.upper))
-        return _Point(x, merit, np.where(side != 0, side * self.change, gradient * self.sizes))
+        beyond = side * self.change / np.where(self.sizes, self.sizes, 1)
+        return _Point(x, merit, np.where(side != 0, beyond, gradient) * self.units)
 
     def report(self, norm: float, *, done: bool = False) -> bool:
         measures = [self.problem.objective.uncounted_value(self.best), norm]
@@ -83,11 +103,12 @@ class _Search:
 
     def run(self, seed: int) -> float:
         """One round of BFGS from beside the best point; the norm of its last gradient."""
+        self._choose_units()
         x = self._beside(self.best, seed)
         here = self.point(x, self.merit(x))
         inverse = np.eye(len(x)) * _OFFSET / (np.linalg.norm(here.gradient) or 1)
         while (there := self._line_search(here, -inverse @ here.gradient)) is not None:  # the monitor has the limit
-            step, change = (there.x - here.x) / np.where(self.sizes, self.sizes, 1), there.gradient - here.gradient
+            step, change = (there.x - here.x) / np.where(self.units, self.units, 1), there.gradient - here.gradient
             projector = np.eye(len(x)) - np.outer(step, change) / (step @ change)
             inverse = projector @ inverse @ projector.T + np.outer(step, step) / (step @ change)  # (6.17)
             here = there
@@ -99,7 +120,7 @@ class _Search:
         """A point that meets the weak Wolfe conditions, by doubling and bisection; None if there is none."""
         slope, low, high, length = float(here.gradient @ direction), 0.0, np.inf, 1.0
         for _ in range(_MAX_TRIALS if slope < 0 else 0):
-            x = here.x + length * direction * self.sizes
+            x = here.x + length * direction * self.units
             if (merit := self.merit(x)) < here.merit + _ARMIJO * length * slope:
                 there = self.point(x, merit)
                 if there.gradient @ direction > _WOLFE * slope:

@@ -63,6 +63,10 @@ class BoundedProgram:
     def __call__(self, *args: Any, **keywords: Any) -> Any:
         return self._jitted(args, keywords)(*args, **keywords)
 
+    def for_arguments(self, *args: Any) -> jax.stages.Wrapped:
+        """The jitted function for arguments like these, so that a caller whose shapes stay the same looks it up once."""
+        return self._jitted(args, {})
+
     def lower(self, *args: Any, **keywords: Any) -> jax.stages.Lowered:
         """As the method of a jitted function."""
         return self._jitted(args, keywords).lower(*args, **keywords)

@@ -103,7 +103,8 @@ def partial_derivative(
     min_step = 4 * EPS * size
     max_step = min(MAX_RELATIVE_STEP * max(size, 1), (room_below + room_above) / (3 * half_width))
     order = 4 if five_points else 3  # the optimal step is this root of the rounding error
-    step = min(first_step or EPS ** (1 / order) * (size or 1), max_step)
+    usual_step = EPS ** (1 / order) * (size or 1)
+    step = min(first_step or usual_step, max_step)
     best, best_error = Derivative(np.full(len(at_x), np.nan), step, np.inf), np.inf
     for _ in range(_MAX_TRIALS):
         step = (size + max(step, min_step)) - size  # so that the points of the stencil are exact
@@ -131,7 +132,10 @@ def partial_derivative(
             bending = min(remainder / signal, _UNRESOLVED) if signal else _UNRESOLVED
         error = relative_rounding + bending**2
 
-        if bending:
+        if five_points and max(relative_rounding, bending) < _TARGET_ROUNDING and step > usual_step:
+            # Without bending along its own axis, a needlessly long step still spoils the mixed second differences.
+            factor = max((relative_rounding / _TARGET_ROUNDING) ** 0.5, usual_step / step)
+        elif bending:
             factor = (relative_rounding / bending**2) ** (1 / order)
         else:
             factor = max(relative_rounding / _TARGET_ROUNDING, 1)

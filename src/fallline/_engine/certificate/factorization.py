@@ -272,7 +272,10 @@ class _FactorizationEvidence(Evidence):
 
     def remaining_decrease(self) -> Finding | None:
         change, gain = self._newton.change, self._newton.gain
-        if not self._gain_counts():
+        # In a valley of zeros, the errors of differences promise a gain along the flat direction. Values decide there.
+        is_in_noise = not self._least_curvature and abs(self.model.value) < self.problem.objective.noise(self.model.x)
+        is_by_differences = self.problem.objective.gradient_error(self.model.x).any()
+        if not self._gain_counts() or (is_in_noise and is_by_differences):
             # Along a flat direction the gradient may gain far more than the shifted model promises.
             longest = float(np.max(np.abs(change) / sizes_of(self.model.x)))
             is_open = not self._least_curvature and longest > 0 and not self.meets_lower_bound()

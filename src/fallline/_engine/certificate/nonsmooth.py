@@ -5,6 +5,8 @@ The exact conditions are published methods of `landscape`, which is imported at 
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import numpy as np
 
 from ...core.calls import Calls
@@ -13,10 +15,14 @@ from ...core.errors import first_names
 from ...parts.kinks import Kinks, nearest_kinks
 from .curvature import saddle
 from .examination import ORDINARY, Examination
-from .rule import Finding
+from .newton_step import first_order
+from .rule import Finding, gain_is_negligible
 from .spectrum import Spectrum
 from .stationarity import descent
 from .value_search import Lower, revived
+
+if TYPE_CHECKING:
+    from ...landscape.relu_local_optimality import KinkConditions
 
 __all__ = [
     "beside_kinks",
@@ -34,6 +40,7 @@ _CLOSE_KINK = 1e-3  # a kink within this times ‖x‖ may be why the gradient d
 _DEPENDENT = 1e-9  # rows whose independent part is below this count as dependent
 _MOST_NORMALS = 2**25  # entries of the gradients of all kinks at a point
 _FREE = 1e-7  # curvature below this, relative to the largest, may be that of a symmetry
+_GAP_ERROR = 1e-11  # of a gap that counts as 0, relative to its terms
 _EQUAL = 1e-12  # relative difference of values that count as equal
 
 
@@ -57,7 +64,7 @@ def on_kinks(at: Examination, kinks: Kinks) -> Finding | None:
     """The verdict where the first-order conditions at the kinks give one. Else `at.problem` becomes the piece along the
     kinks, for the tests that follow.
     """
-    from ...landscape.relu_local_optimality import KinkConditions, kink_conditions
+    from ...landscape.relu_local_optimality import kink_conditions
 
     def conditions(zero: float) -> KinkConditions:
         assert kinks.places is not None
@@ -92,9 +99,21 @@ def on_kinks(at: Examination, kinks: Kinks) -> Finding | None:
         if falls[best] > 0:
             reason += at.way_out(Lower(way, float(at.ladder[best]), float(falls[best])))
         return Finding(Verdict.NOT_STATIONARY, reason, is_measured=counts is not None)
+    if not _is_tight(at, found):
+        reason = "the point is close to kinks, but the value can still fall on the way to them: rescale small variables"
+        return Finding(Verdict.INCONCLUSIVE, reason, is_measured=True)
     at.conditions, at.problem, at.gradient, at.hessian = found, found.piece, found.rest, None
     at.where = f", and the value rises across the kinks at this point ({_words(kinks)})"
     return None
+
+
+def _is_tight(at: Examination, found: KinkConditions) -> bool:
+    """Whether the piece has the value of the objective. In small units a kink at a short distance may still be far."""
+    value, _, _ = first_order(found.piece, at.point, np.zeros(at.n, at.dtype))
+    at.calls += Calls(gradient=1)
+    terms = float(np.abs(found.limits) @ np.abs(found.normals) @ np.abs(at.flat))
+    errors = max(_GAP_ERROR, 30 * at.rounding) * terms + at.rounding**2
+    return bool(gain_is_negligible(at.value - float(value), at.value, at.settings.tolerance, errors))
 
 
 def sloped(at: Examination, kinks: Kinks) -> Finding:

@@ -8,10 +8,11 @@ import time
 import numpy as np
 
 from ...core.certificate import Certificate, Verdict
+from ...parts.linalg import row_basis
 from ..constrained.multipliers import onto_bounds
 from ..kinks.face import Face, face_at, nearness
-from ..kinks.relaxation import Relaxation, lengths_of
-from ..problem.active_set import ActiveSet
+from ..kinks.relaxation import Relaxation, lengths_of, nearby
+from ..problem.active_set import ActiveSet, sizes_of
 from ..problem.functions import MAX_DENSE, Function, Linear, Stacked
 from ..problem.matrices import Matrix, as_csr, dense, submatrix
 from ..problem.objectives import Scalar
@@ -23,7 +24,9 @@ from .rule import check_lower_bound
 __all__ = ["certify_on_kinks"]
 
 _MAX_COLUMNS = 3000  # free variables whose Hessian is built from products; as many as any dense Hessian may have
-_DEPENDENT = 1e-9  # relative singular value of the normals that counts as 0
+_DEPENDENT = 1e-8  # singular value of the unit normals that counts as 0
+_DISTANCES = 10.0 ** -np.arange(3, 12)  # relative, at which values check the gradient
+_WRONG_SLOPE = 1e-3  # of the objective's own change, below which a remainder may be an error of float32
 
 
 def certify_on_kinks(relaxation: Relaxation, x: np.ndarray, limits: Limits) -> Certificate | None:
@@ -44,6 +47,8 @@ def certify_on_kinks(relaxation: Relaxation, x: np.ndarray, limits: Limits) -> C
         if found.step is not None or not (found.is_minimum or found.verdict is Verdict.SECOND_ORDER_STATIONARY):
             return None
         if not relaxation.distance_to_other_kinks(x, face.state) > (found.distance or 0):
+            return None
+        if _has_wrong_gradient(problem, model, face):
             return None
         if found.is_minimum and not _holds_after_newton_step(relaxation, model, face, tolerance):
             return None
@@ -100,18 +105,16 @@ def _along_kinks(smooth: HostProblem, x: np.ndarray, face: Face) -> HostProblem 
         objective.calls = smooth.objective.calls
     constraints = smooth.constraints
     if normals.shape[0]:
-        normals = _row_basis(dense(normals)) if len(x) <= MAX_DENSE else normals
+        normals = _independent(dense(normals)) if len(x) <= MAX_DENSE else normals
         own = Constraints(Linear(normals), normals @ x, normals @ x, np.zeros(normals.shape[0], bool))
         constraints = own if constraints is None else _joined(constraints, own)
     return dataclasses.replace(smooth, objective=objective, lower=lower, upper=upper, constraints=constraints)
 
 
-def _row_basis(rows: np.ndarray) -> np.ndarray:
+def _independent(rows: np.ndarray) -> np.ndarray:
     """Independent rows with the same span. The columns are equilibrated, so that their units do not matter."""
     sizes = np.max(np.abs(rows), axis=0)
-    rows = rows / np.where(sizes > 0, sizes, 1)
-    _, singular, right = np.linalg.svd(rows / np.linalg.norm(rows, axis=1, keepdims=True), full_matrices=False)
-    return right[singular > _DEPENDENT * singular[0]] * sizes
+    return row_basis(rows / np.where(sizes > 0, sizes, 1), _DEPENDENT) * sizes
 
 
 def _joined(first: Constraints, second: Constraints) -> Constraints:
@@ -142,6 +145,25 @@ class _ByColumns(Function):
         self.num_products += count
         embedding = as_csr(sparse.eye_array(len(x)))[self.free]
         return as_csr(embedding.T @ as_csr((block + block.T) / 2) @ embedding)
+
+
+def _has_wrong_gradient(problem: HostProblem, model: ActiveSet, face: Face) -> bool:
+    """Whether the values of the piece have a slope that its gradient lacks, as with `stop_gradient` or a custom rule.
+
+    The remainder of the linear model then falls only like the distance, down to its rounding errors.
+    """
+    x, slopes = model.x, list[float]()
+    here = model.lagrangian(x)
+    noise = 1e3 * (problem.rounding * abs(here) + face.rounding)
+    for distance in _DISTANCES:
+        point = next(nearby(problem, x, distance * sizes_of(x)))
+        remainder = model.lagrangian(point) - here - float(model.lagrangian_gradient @ (point - x))
+        if not abs(remainder) > noise + _WRONG_SLOPE * abs(problem.objective.value(point) - model.value):
+            break
+        slopes.append(remainder / distance)
+        if abs(slopes[-1] - slopes[0]) > 0.1 * abs(slopes[0]):
+            return False
+    return len(slopes) > 1
 
 
 def _holds_after_newton_step(relaxation: Relaxation, model: ActiveSet, face: Face, tolerance: float) -> bool:

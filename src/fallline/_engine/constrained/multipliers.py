@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from ..loop import RunOptions, run_on_host
-from ..problem.active_set import sizes_of
+from ..problem.active_set import close_bounds, sizes_of
 from ..problem.functions import Function, Linear
 from ..problem.matrices import Matrix, entries, plus_diagonal, scaled, submatrix, summed
 from ..problem.objectives import Scalar
@@ -18,10 +18,8 @@ _MAX_STEPS = 200  # a convex quadratic program takes a few dozen
 
 
 def onto_bounds(problem: HostProblem, x: np.ndarray) -> np.ndarray:
-    """The point with the variables on their bounds that are within √ε of them, where a barrier method leaves them."""
-    close = problem.rounding**0.5 * np.minimum(sizes_of(x), problem.upper - problem.lower)
-    moved = np.where(x - problem.lower <= close, problem.lower, x)
-    return problem.defined_part(x, np.where(problem.upper - x <= close, problem.upper, moved))
+    """The point on the bounds beside which a barrier method has left it, as far as the objective is defined there."""
+    return problem.defined_part(x, close_bounds(problem, x)[0])
 
 
 def estimate_multipliers(problem: HostProblem, x: np.ndarray, tolerance: float) -> np.ndarray:

@@ -17,16 +17,18 @@ import numpy as np
 
 from ...core.tracing._relaxed_program import FAR
 from ...core.tracing._slope_sets import Block, SlopeSet
+from ..problem.active_set import sizes_of
 from ..problem.least_norm import LeastNorm, inverse_row_sizes
 from ..problem.matrices import Matrix, as_csr, entries, scaled, stacked, submatrix
 from ..problem.problem import HostProblem
 from .layout import Layout
-from .relaxation import Relaxation, State, lengths_of
+from .relaxation import Relaxation, State, lengths_of, nearby
 
 __all__ = ["Face", "Nearness", "face_at", "nearness"]
 
 _MAX_ROUNDS = 8  # of Newton's method for slopes on which other weights depend; one more for each level of nesting
 _MAX_SPLITTINGS = 3000  # Douglas–Rachford iterations, each two products with the normals
+_FAR_PROBE = 1e-3  # relative distance at which an effect that is 0 is not merely lost in rounding errors
 _FIRST_MARGIN, _HALVING = 0.1, 30  # the sets are shrunk by this fraction, which halves after so many iterations
 
 
@@ -81,12 +83,11 @@ def face_at(relaxation: Relaxation, x: np.ndarray, near: Nearness, tolerance: fl
     else:
         return None
     state = State(slopes, penalties)
-    if not is_met or not _are_convex(relaxation, x, state, multipliers, weights, near.is_on):
+    if not is_met or not _are_convex(relaxation, x, state, multipliers, weights, near):
         return None
     is_held = near.is_on & (weights > 0) & (layout.each(SlopeSet.margin, slopes) > 10 * slack)
     equations = layout.equations(is_held)[:, np.flatnonzero(near.is_on)] @ normals
-    rounding = 30 * problem.rounding * float(np.abs(weights) @ (near.sizes * near.is_on))
-    return Face(state, multipliers, equations, rounding)
+    return Face(state, multipliers, equations, _rounding_of_value(relaxation, x, near, weights))
 
 
 def _snapped(layout: Layout, near: Nearness) -> np.ndarray:
@@ -113,18 +114,40 @@ def _first_multipliers(piece: HostProblem, x: np.ndarray, signs: np.ndarray) -> 
 
 
 def _are_convex(
-    relaxation: Relaxation, x: np.ndarray, state: State, multipliers: np.ndarray, weights: np.ndarray, is_on: np.ndarray
+    relaxation: Relaxation, x: np.ndarray, state: State, multipliers: np.ndarray, weights: np.ndarray, near: Nearness
 ) -> bool:
-    """Whether each kink at the point has a weight that stays positive around it, or no effect at all."""
-    problem = relaxation.problem
+    """Whether each kink at the point has a weight that stays positive around it, or no effect at all.
+
+    The values of the kinks move too, not only the point. In −|x|·|y| both weights are 0 all over the piece.
+    """
+    problem, layout = relaxation.problem, relaxation.layout
+    shares = layout.largest(np.random.default_rng(1).uniform(0.5, 1, layout.size) * near.is_on)
+
+    def moved(lengths: np.ndarray, changes: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        return next(nearby(problem, x, lengths)), shares * layout.largest(changes * near.is_on)
+
     distance = max(1e-7, 1e3 * problem.rounding)  # beyond the error of the point
-    beside = problem.inside(x + distance * lengths_of(x) * np.random.default_rng(1).uniform(-1, 1, len(x)))
-    there = relaxation.weights(beside, state, multipliers)
-    is_convex = np.abs(there - weights) <= weights / 2  # also where both are 0
-    if is_convex[is_on].all():
+    point, offsets = moved(distance * lengths_of(x), distance * near.sizes)
+    there = relaxation.weights(point, state, multipliers, offsets)
+    is_convex = (weights > 0) & (np.abs(there - weights) <= weights / 2)
+    if is_convex[near.is_on].all():
         return True
-    is_constant = relaxation.layout.largest(np.abs(relaxation.gaps(beside, state) - relaxation.gaps(x, state))) == 0
-    return bool((is_convex | is_constant)[is_on].all())
+    point, offsets = moved(_FAR_PROBE * sizes_of(x), _FAR_PROBE * relaxation.changes(x, sizes_of(x)))
+    has_no_weight = (weights == 0) & (there == 0) & (relaxation.weights(point, state, multipliers, offsets) == 0)
+    if (is_convex | has_no_weight)[near.is_on].all():
+        return True
+    gap_changes = relaxation.offset_gaps(point, state, offsets) - relaxation.offset_gaps(x, state, 0 * offsets)
+    return bool((is_convex | has_no_weight | (layout.largest(np.abs(gap_changes)) == 0))[near.is_on].all())
+
+
+def _rounding_of_value(relaxation: Relaxation, x: np.ndarray, near: Nearness, weights: np.ndarray) -> float:
+    """The error of the value from that of the gaps on kinks.
+
+    A variable at 0 has a size only by convention (`lengths_of`), which in small units would excuse any value.
+    """
+    errors = 30 * relaxation.problem.rounding * np.abs(weights) * near.is_on
+    of_zeros = min(float(errors @ near.sizes), relaxation.problem.rounding**2)
+    return float(errors @ relaxation.changes(x, np.abs(x))) + of_zeros
 
 
 class _Stationarity:

@@ -82,10 +82,22 @@ class _Part:
     def values(self, kind: type[Compiled]) -> Compiled:
         return self.function.sibling(kind, _Output(self.program, "values"), self.generic)
 
-    def weights(self, x: np.ndarray, state: State, cotangent: np.ndarray) -> np.ndarray:
-        count, parameters = int(self.layout.kink[-1]) + 1, self.parameters(state, cotangent)
+    def _with_offsets(self, parameters: Parameters, offsets: np.ndarray) -> Parameters:
+        is_first = np.diff(self.layout.kink, prepend=-1) > 0
+        return parameters._replace(offsets=offsets[is_first].astype(self.function.dtype))
+
+    def weights(self, x: np.ndarray, state: State, cotangent: np.ndarray, offsets: np.ndarray) -> np.ndarray:
+        count, parameters = (
+            int(self.layout.kink[-1]) + 1,
+            self._with_offsets(self.parameters(state, cotangent), offsets),
+        )
         weights = self.function.sibling(Compiled, _Output(self.program, "weights"), parameters, count)
         return weights.values_alone(x)[self.layout.kink]
+
+    def offset_gaps(self, x: np.ndarray, state: State, offsets: np.ndarray) -> np.ndarray:
+        parameters = self._with_offsets(self.parameters(state), offsets)
+        gaps = self.function.sibling(Compiled, _Output(self.program, "gaps"), parameters, self.layout.size)
+        return gaps.values_alone(x)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -110,10 +122,12 @@ class _Sum(Problem):
 
 
 def nearby(problem: HostProblem, x: np.ndarray, lengths: np.ndarray) -> Iterator[np.ndarray]:
-    """Points at these distances in each variable, in the same random directions at each call."""
+    """Points at these distances in each variable, in the same random directions at each call, reversed at a bound."""
     random = np.random.default_rng(0)
     for _ in range(_PROBES):
-        yield problem.inside(x + lengths * random.uniform(0.5, 1, len(x)) * random.choice([-1, 1], len(x)))
+        step = lengths * random.uniform(0.5, 1, len(x)) * random.choice([-1, 1], len(x))
+        ahead, behind = problem.inside(x + step), problem.inside(x - step)
+        yield np.where(np.abs(ahead - x) >= np.abs(behind - x) / 2, ahead, behind)
 
 
 def _may_have_kinks(function: Function) -> bool:
@@ -258,15 +272,24 @@ class Relaxation:
         self._normals = key, stacked(rows)
         return self._normals[1]
 
-    def weights(self, x: np.ndarray, state: State, multipliers: np.ndarray) -> np.ndarray:
-        """For each entry, the derivative of the Lagrangian with respect to the value of its kink."""
+    def offset_gaps(self, x: np.ndarray, state: State, offsets: np.ndarray) -> np.ndarray:
+        """The gaps, where the value of each kink is raised by the offset of its entries."""
+        parts = zip(self._each(state), np.split(offsets, self._ends), strict=True)
+        return np.concatenate([part.offset_gaps(x, own, raised) for (part, own), raised in parts])
+
+    def weights(
+        self, x: np.ndarray, state: State, multipliers: np.ndarray, offsets: np.ndarray | None = None
+    ) -> np.ndarray:
+        """For each entry, the derivative of the Lagrangian with respect to the value of its kink, or to its offset."""
         objective, constraints = self.relaxed(state).objective, self.problem.constraints
         cotangents = [objective.forces(x) if isinstance(objective, Squares) else np.ones(1)]
         if constraints is not None:
             whole = constraints.function
             cotangents += np.split(multipliers, whole.ends) if isinstance(whole, Stacked) else [multipliers]
         of = dict(zip(self.problem.parts, cotangents, strict=True))
-        return np.concatenate([part.weights(x, own, of[part.function]) for part, own in self._each(state)])
+        offsets = np.zeros(self.layout.size) if offsets is None else offsets
+        parts = zip(self._each(state), np.split(offsets, self._ends), strict=True)
+        return np.concatenate([part.weights(x, own, of[part.function], raised) for (part, own), raised in parts])
 
     def distance_to_other_kinks(self, x: np.ndarray, state: State) -> float:
         """About the distance to the nearest kink that is not relaxed; 0 where it is unknown."""

@@ -30,7 +30,7 @@ from .matrices import (
 from .objectives import Squares
 from .problem import HostProblem, relative_gaps
 
-__all__ = ["ActiveSet", "largest_row", "polished", "sizes_of"]
+__all__ = ["ActiveSet", "close_bounds", "largest_row", "polished", "sizes_of"]
 
 # The dual regularization δ. Without pivoting, a factorization has errors of about ε/δ.
 _USUAL_DELTA = 1e-9
@@ -45,6 +45,13 @@ _POLISHING_STEPS = 4  # quadratic convergence needs no more from the barrier's l
 def sizes_of(x: np.ndarray) -> np.ndarray:
     """The size of each variable, at least 1."""
     return np.maximum(np.abs(x), 1)
+
+
+def close_bounds(problem: HostProblem, x: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """The point with the variables on their bounds that are within √ε of them, and those distances."""
+    close = problem.rounding**0.5 * np.minimum(sizes_of(x), problem.upper - problem.lower)
+    moved = np.where(x - problem.lower <= close, problem.lower, x)
+    return np.where(problem.upper - x <= close, problem.upper, moved), close
 
 
 def _row_sums(a: Matrix) -> np.ndarray:
@@ -129,11 +136,9 @@ class ActiveSet:
         problem, x = self.problem, self.x
         if not problem.is_bounded:
             return False
-        close = problem.rounding**0.5 * np.minimum(sizes_of(x), problem.upper - problem.lower)
-        inward = 1.0 * (x - problem.lower < close) - (problem.upper - x < close)
-        inward = np.where((x > problem.lower) & (x < problem.upper), inward, 0)
-        bounds = np.where(inward > 0, problem.lower, np.where(inward < 0, problem.upper, x))
-        if problem.defined_part(x, bounds) is not x or not inward.any():
+        bounds, close = close_bounds(problem, x)
+        inward = np.sign(x - bounds)
+        if not inward.any() or problem.defined_part(x, bounds) is not x:
             return False
         slope = inward * self.lagrangian_gradient
         gain = np.where(slope > 0, slope * np.abs(x - bounds), -slope * close)

@@ -136,7 +136,7 @@ class Numerical(Function):
             return self._cached("jacobian", x, lambda x: self.given_jacobian(x.copy()).copy())  # type: ignore[misc]
         return self._cached("jacobian", x, self._differences if self.pattern is None else self._compressed)
 
-    def rough_jacobian(self, x: np.ndarray, step: float = EPS**0.5) -> Matrix:
+    def rough_jacobian(self, x: np.ndarray, step: np.ndarray | float = EPS**0.5) -> Matrix:
         if self.given_jacobian is not None:
             return self.jacobian(x)
         here, steps = self.values(x), step * np.maximum(np.abs(x), 1)

@@ -46,8 +46,8 @@ class Function:
         """The Jacobian, of shape `(m, n)`."""
         raise NotImplementedError
 
-    def rough_jacobian(self, x: np.ndarray, step: float) -> Matrix:
-        """The Jacobian at the least cost: by forward differences with this relative step, unless it is exact."""
+    def rough_jacobian(self, x: np.ndarray, step: np.ndarray | float) -> Matrix:
+        """The Jacobian at the least cost: by forward differences with these relative steps, unless it is exact."""
         return self.jacobian(x)
 
     def curvature(self, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None = None) -> Matrix | None:
@@ -133,8 +133,9 @@ class Stacked(Function):
     def jacobian(self, x: np.ndarray) -> Matrix:
         return self._joined(x, [part.jacobian(own) for part, own in self._each(x)])
 
-    def rough_jacobian(self, x: np.ndarray, step: float) -> Matrix:
-        return self._joined(x, [part.rough_jacobian(own, step) for part, own in self._each(x)])
+    def rough_jacobian(self, x: np.ndarray, step: np.ndarray | float) -> Matrix:
+        parts = zip(self._each(x), self._each(np.full(len(x), step)), strict=True)
+        return self._joined(x, [part.rough_jacobian(own, steps) for (part, own), (_, steps) in parts])
 
     def _joined(self, x: np.ndarray, blocks: list[Matrix]) -> Matrix:
         if self.places is None:

@@ -14,7 +14,7 @@ from jaxtyping import Array, PyTree
 
 from ...core import trees
 from ...core.compiling import QuickProgram
-from ...core.errors import InputError
+from ...core.errors import InputError, is_transformed
 from ...core.tracing.program import Static
 
 __all__ = [
@@ -101,7 +101,9 @@ class Derivative:
         if not self._exists:
             return None
         try:
-            found = self._compiled(data, *arrays)
+            if isinstance(compiled := self._compiled, QuickProgram) and not is_transformed():
+                compiled = self._compiled = compiled.for_arguments(data, *arrays)  # the signature has fixed the shapes
+            found = compiled(data, *arrays)
         except NO_DERIVATIVE as error:
             if self._has_run or isinstance(error, InputError):  # a problem may refuse derivatives that would mislead
                 raise

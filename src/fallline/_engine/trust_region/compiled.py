@@ -20,6 +20,7 @@ from ...core.squares import LeastSquares
 from ...core.stopping import StoppingRule
 from ...parts.linalg import leading_eigenvector
 from ..certificate.rule import default_tolerance, gain_is_negligible, step_is_short
+from ..constrained.batched_cond import step_where
 from ..problem.functions import MAX_DENSE
 from .step import Box, Iterate, Model, advance, equilibrating_scale, spectral_step, truncated
 
@@ -53,6 +54,7 @@ class TrustRegion(Solver):
     """The method of `solvers.trust_region`. The bounds are flat vectors, infinite where there is none, or both None.
 
     `leaves_saddles`: whether, with many coordinates, the solver itself looks for negative curvature where it ends.
+    `is_in_batch`: whether it may run under `vmap` and is not differentiated; members that are done then cost nothing.
     """
 
     needs: ClassVar[frozenset[str]] = frozenset({"gradient", "hvp"})
@@ -61,6 +63,7 @@ class TrustRegion(Solver):
     lower: ArrayLike | None = None
     upper: ArrayLike | None = None
     leaves_saddles: bool = eqx.field(static=True, default=True)
+    is_in_batch: bool = eqx.field(static=True, default=False)
 
     @property
     def box(self) -> Box:
@@ -82,6 +85,11 @@ class TrustRegion(Solver):
         return dataclasses.replace(state, gradient_norm=norm, done=jnp.bool_(False))
 
     def step(self, problem: Problem, state: TrustRegionState, *, key: Array | None) -> TrustRegionState:
+        if self.is_in_batch:
+            return step_where(~jnp.asarray(state.done), TrustRegion._step, state, self, problem)
+        return self._step(problem, state)
+
+    def _step(self, problem: Problem, state: TrustRegionState) -> TrustRegionState:
         oracle, box, flat = _TracedOracle(problem, state.x), self.box, trees.flatten(state.x)
         now = Iterate(flat, *(getattr(state, name) for name in Iterate._fields[1:]))
         if state.model is None:

@@ -33,8 +33,8 @@ _Read = Callable[[Atom], Array]
 
 class Parameters(NamedTuple):
     """The arrays of a relaxed function: its own `data`; θ, ρ and an added curvature for each entry of the gaps; for
-    each hinge, +1 where it is a maximum and −1 where it is a minimum; and the `cotangent` of the results, for the
-    weights of the kinks.
+    each hinge, +1 where it is a maximum and −1 where it is a minimum; the `cotangent` of the results, for the
+    weights of the kinks; and `offsets` that are added to each σ.
     """
 
     data: Sequence[ArrayLike]
@@ -43,6 +43,7 @@ class Parameters(NamedTuple):
     stiffness: ArrayLike | None = None
     orientations: tuple[ArrayLike, ...] = ()
     cotangent: ArrayLike | None = None
+    offsets: ArrayLike | None = None
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -110,23 +111,22 @@ class RelaxedProgram:
 
     def values(self, parameters: Parameters, x: Array) -> Array:
         """The results of the function."""
-        return self._run(parameters, x, None)[0]
+        return self._run(parameters, x)[0]
 
     def gaps(self, parameters: Parameters, x: Array) -> Array:
         """The gaps of all kinks."""
-        return jnp.concatenate([jnp.ravel(gap).astype(x.dtype) for gap in self._run(parameters, x, None)[1]])
+        return jnp.concatenate([jnp.ravel(gap).astype(x.dtype) for gap in self._run(parameters, x)[1]])
 
     def weights(self, parameters: Parameters, x: Array) -> Array:
         """For each kink, the derivative of cotangent · results with respect to σ. Where it is positive, σ is convex."""
 
-        def total(offsets: list[Array]) -> Array:
-            return jnp.vdot(self._run(parameters, x, offsets)[0], jnp.asarray(parameters.cotangent))
+        def total(offsets: Array) -> Array:
+            return jnp.vdot(self.values(parameters._replace(offsets=offsets), x), jnp.asarray(parameters.cotangent))
 
-        zeros = [jnp.zeros(kink.block.number, x.dtype) for kink in self.kinks.values()]
-        return jnp.concatenate(jax.grad(total)(zeros))
+        return jax.grad(total)(jnp.asarray(parameters.offsets))
 
-    def _run(self, parameters: Parameters, x: Array, offsets: list[Array] | None) -> tuple[Array, list[Array]]:
-        """The results and the gaps, with `offsets` added to each σ."""
+    def _run(self, parameters: Parameters, x: Array) -> tuple[Array, list[Array]]:
+        """The results and the gaps."""
         gaps, orientations = list[Array](), dict(zip(sorted(self.hinges), parameters.orientations, strict=True))
 
         def relax(index: int, read: _Read) -> Array:
@@ -139,7 +139,9 @@ class RelaxedProgram:
             ahead, behind = _finite(ahead), _finite(behind)
             support = self._support(block.slopes, ahead, behind, slopes, penalties)
             support = support + _curvature_alone(block.slopes, ahead - behind, slopes, stiffness)
-            support = support if offsets is None else support + offsets[len(gaps)]
+            if parameters.offsets is not None:
+                before = sum(map(len, gaps))
+                support = support + jnp.asarray(parameters.offsets)[before : before + block.number]
             gaps.append(ahead - behind)
             return jnp.asarray(sign * support)
 
