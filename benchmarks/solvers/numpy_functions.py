@@ -68,6 +68,9 @@ def is_on_cone(function, x):
 
 
 def main() -> None:
+    if len(sys.argv) < 2:
+        print("left out: it needs the folder of SciPy's source as its argument")
+        return
     warnings.simplefilter("ignore")
     random = np.random.default_rng(int(sys.argv[2]) if len(sys.argv) > 2 else 2)
     counts = {"smooth": Counter(), "with kinks or jumps": Counter()}

@@ -64,7 +64,7 @@ class BoundedProgram:
         return self._jitted(args, keywords)(*args, **keywords)
 
     def for_arguments(self, *args: Any) -> jax.stages.Wrapped:
-        """The jitted function for arguments like these, so that a caller whose shapes stay the same looks it up once."""
+        """The jitted function for arguments like these, which a caller with fixed shapes looks up once."""
         return self._jitted(args, {})
 
     def lower(self, *args: Any, **keywords: Any) -> jax.stages.Lowered:

@@ -132,9 +132,9 @@ def partial_derivative(
             bending = min(remainder / signal, _UNRESOLVED) if signal else _UNRESOLVED
         error = relative_rounding + bending**2
 
-        if five_points and max(relative_rounding, bending) < _TARGET_ROUNDING and step > usual_step:
-            # Without bending along its own axis, a needlessly long step still spoils the mixed second differences.
-            factor = max((relative_rounding / _TARGET_ROUNDING) ** 0.5, usual_step / step)
+        if five_points and error < _TARGET_ROUNDING:
+            # A step that is longer than needed may be exact along its axis, and spoil the mixed second differences.
+            factor = min(max((error / _TARGET_ROUNDING) ** 0.5, usual_step / step), 1)
         elif bending:
             factor = (relative_rounding / bending**2) ** (1 / order)
         else:

@@ -65,7 +65,9 @@ def certify_by_factors(at: ActiveSet, tolerance: float | None = None, curvature_
             return found
         released = ActiveSet(problem, at.x, np.where(is_weak_row, 0, at.multipliers), holds=~is_weak_bound)
         other = _certificate(released, tolerance, curvature_tolerance)
-    return found if other.step is None else other
+    # A slope within the errors of its differences holds no variable, which may then be flat.
+    is_flat = other.verdict is Verdict.SECOND_ORDER_STATIONARY and bool(np.any(is_weak_bound & (slopes < 0)))
+    return other if other.step is not None or (is_flat and found.verdict is Verdict.LOCAL_MINIMUM) else found
 
 
 def _certificate(model: ActiveSet, tolerance: float, curvature_tolerance: float) -> Certificate:
