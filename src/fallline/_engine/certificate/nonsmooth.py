@@ -111,7 +111,10 @@ def _is_tight(at: Examination, found: KinkConditions) -> bool:
     """Whether the piece has the value of the objective. In small units a kink at a short distance may still be far."""
     value, _, _ = first_order(found.piece, at.point, np.zeros(at.n, at.dtype))
     at.calls += Calls(gradient=1)
-    terms = float(np.abs(found.limits) @ np.abs(found.normals) @ np.abs(at.flat))
+    # Beside a minimum of 0 nothing is relative to the value, and a variable at 0 has the errors of the whole point.
+    is_beside_zero = abs(float(value)) <= at.settings.tolerance * abs(at.value)
+    sizes = np.full(at.n, at.size) if is_beside_zero else np.abs(at.flat)
+    terms = float(np.abs(found.limits) @ np.abs(found.normals) @ sizes)
     errors = max(_GAP_ERROR, 30 * at.rounding) * terms + at.rounding**2
     return bool(gain_is_negligible(at.value - float(value), at.value, at.settings.tolerance, errors))
 
