@@ -72,7 +72,7 @@ def main() -> None:
         print("left out: it needs the folder of SciPy's source as its argument")
         return
     warnings.simplefilter("ignore")
-    random = np.random.default_rng(int(sys.argv[2]) if len(sys.argv) > 2 else 2)
+    random = np.random.default_rng(int(sys.argv[2]) if len(sys.argv) > 2 else 3)
     counts = {"smooth": Counter(), "with kinks or jumps": Counter()}
     for name, function in functions(sys.argv[1]).items():
         code = inspect.getsource(function.fun)

@@ -103,8 +103,8 @@ def partial_derivative(
     min_step = 4 * EPS * size
     max_step = min(MAX_RELATIVE_STEP * max(size, 1), (room_below + room_above) / (3 * half_width))
     order = 4 if five_points else 3  # the optimal step is this root of the rounding error
-    usual_step = EPS ** (1 / order) * (size or 1)
-    step = min(first_step or usual_step, max_step)
+    step = min(first_step or EPS ** (1 / order) * (size or 1), max_step)
+    usual_step = EPS ** (1 / order) * max(size, 1)  # shorter ones need a reason, since noise may have gone unmeasured
     best, best_error = Derivative(np.full(len(at_x), np.nan), step, np.inf), np.inf
     for _ in range(_MAX_TRIALS):
         step = (size + max(step, min_step)) - size  # so that the points of the stencil are exact
