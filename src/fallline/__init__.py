@@ -31,13 +31,13 @@ from .core.sweep import sweep
 from .diagnosis._watch.watch import Watch, watch
 from .diagnosis.diagnose import Diagnosis, diagnose
 from .diagnosis.monitor import Monitor
+from .fitting._saving import load, save
 from .fitting.fit import fit
 from .fitting.many import Fits
 from .fitting.result import Fit
 from .solvers._global_minimize import global_minimize
 from .solvers.minimize import minimize
 from .solvers.race import Race, race
-from .solvers.saving import load, save
 from .solvers.trust_region import trust_region
 
 if TYPE_CHECKING:  # editors and type checkers do not run `__getattr__`

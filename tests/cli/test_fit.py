@@ -3,6 +3,7 @@
 import json
 
 import numpy as np
+import pandas as pd
 import pytest
 
 from fallline.data.table import read_table
@@ -61,6 +62,56 @@ def test_a_wave_from_a_bad_start_and_from_many(run, folder):
     assert "another minimum: R²" in good.out
 
 
+def values(fit):
+    return [one["value"] for one in fit["parameters"].values()]
+
+
+def test_a_fixed_parameter_a_range_and_a_robust_loss(run, folder):
+    """Beyond x = 9 the line ends, and at x = 4 is an outlier."""
+    write(folder / "line.csv", "x,y", X, np.where(X > 9, 0, 2 + 3 * X + WAVE + 50 * (X == 4)))
+    plain = run("fit", "line.csv", "a + b*x", "--fix", "a=2", "--range", ":3", "--range", "x=5:9", "--json").json
+    kept = (X != 4) & (X <= 9)
+    assert values(plain) == pytest.approx([2, 3 + X[kept] @ WAVE[kept] / (X[kept] @ X[kept])])
+    assert (plain["rows"], plain["degrees of freedom"]) == (9, 8) and "--range x=5:9" in plain["command"]
+    robust = run(
+        "fit", "line.csv", "a + b*x", "--range", "0:9", "--loss", "cauchy", "--start", "a=1,b=1", "--json"
+    ).json
+    assert values(robust) == pytest.approx([2, 3], abs=0.05) and 0.1 < robust["loss scale"] < 0.7
+
+
+def test_wells_replicates_and_groups(run, folder):
+    lines = [1 + 2 * X + WAVE, 3 + 4 * X - WAVE]
+    expected = np.array([np.polyfit(X, y, 1) for y in lines])
+    write(folder / "wells.csv", "t,T,A1,A2", X, 30 + 0 * X, *lines)
+    write(folder / "beside.csv", "t,Abs,t,Abs", X, lines[0], X[::-1], lines[1][::-1])
+    write(folder / "long.csv", "dose,t,y", np.repeat([5, 7], 12), np.r_[X, X], np.concatenate(lines))
+    for words, labels in (
+        (("wells.csv", "--each", "all"), ["A1", "A2"]),
+        (("wells.csv", "--each", "A1:A2"), ["A1", "A2"]),
+        (("beside.csv", "--each", "Abs"), ["Abs#1", "Abs#2"]),
+        (("long.csv", "--by", "dose", "--out", "report"), ["5", "7"]),
+    ):
+        fits = run("fit", words[0], "a*t + b", *words[1:], "--json").json["fits"]
+        assert [fit["label"] for fit in fits] == labels
+        np.testing.assert_allclose([values(fit) for fit in fits], expected, rtol=1e-8)
+    np.testing.assert_allclose(read_table(folder / "report" / "parameters.csv").numbers("a"), expected[:, 0], rtol=1e-8)
+    pooled = run("fit", "wells.csv", "a*t + b", "--each", "A*", "--shared", "a,b", "--json").json["fits"]
+    np.testing.assert_allclose(values(pooled[1]), expected.mean(axis=0), rtol=1e-8)
+
+
+def test_the_unit_of_a_duration_is_printed(run, folder):
+    pd.DataFrame({"t": pd.to_timedelta(4 * X, "h"), "y": 2 * X + WAVE}).to_parquet(folder / "run.parquet")
+    (folder / "run.csv").write_text("t,y\n" + "".join(f"{4 * i}:00,{2 * i + WAVE[i]}\n" for i in range(12)))
+    slope = np.polyfit(4 * X, 2 * X + WAVE, 1)[0]
+    for words, unit, factor in (
+        (["run.parquet"], "seconds", 1 / 3600),
+        (["run.parquet", "--time-unit", "hours"], "hours", 1),
+        (["run.csv", "--clock", "m:ss"], "seconds", 1 / 60),
+    ):
+        found = run("fit", words[0], "a*t + b", *words[1:], "--json").json
+        assert values(found)[0] == pytest.approx(slope * factor) and f"t is in {unit}" in found["read"][0]["notes"][-1]
+
+
 TABLES = {
     "semicolons": "x;y\n0,5;1\n1,5;-2e3\n",
     "tabs": "x\ty\n0,5\t1\n1,5\t-2e3",
@@ -86,6 +137,7 @@ FILES = {
     "inf.csv": "x,y\n1,2\n2,inf\n3,4\n",
     "gaps.csv": "x,y\n1,\n2,NA\n",
     "ragged.csv": "x,y\n1,2\n2\n",
+    "clock.csv": "t,y\n0:00,1\n0:30,2\n1:00,3\n",
     "twice.csv": "x,x\n1,2\n",
 }
 LINE = ("good.csv", "a*x + b")
@@ -113,6 +165,13 @@ BAD = {
     "start in words": ((*LINE, "--start", "a=one"), ["--start", "a=one", "a finite number"]),
     "start beyond a bound": ((*LINE, "--start", "a=5", "--upper", "a=1"), ["--start", "a=5", "1, its bounds"]),
     "crossed bounds": ((*LINE, "--lower", "a=5", "--upper", "a=1"), ["--upper", "a=1", "lower bound, 5"]),
+    "an empty range": ((*LINE, "--range", "7:9"), ["--range", "x is from 1 to 4"]),
+    "no range": ((*LINE, "--range", "7"), ["--range", "'7'", "FROM:TO"]),
+    "a scale without a loss": ((*LINE, "--loss-scale", "2"), ["--loss-scale", "robust --loss"]),
+    "fixed beyond a bound": ((*LINE, "--fix", "a=5", "--upper", "a=1"), ["--fix", "a=5", "its bounds"]),
+    "shared by nothing": ((*LINE, "--shared", "a"), ["--shared", "--by or --each"]),
+    "each with a left side": (("good.csv", "s = a*x", "--each", "all"), ["FORMULA", "y left of '='"]),
+    "hours or minutes": (("clock.csv", "y = a*t"), ["'0:30' in column t, line 3", "--clock m:ss"]),
     "report in use": ((*LINE, "--out", "good.csv"), ["--out", "good.csv"]),
 }
 

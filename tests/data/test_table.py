@@ -104,7 +104,7 @@ SETTLED = {
     "a long row": ("x,y\n1,2\n2,1,303\n3,4\n4,5", "line 3: 3 cells; expected 2", {"bad_rows": "skip"}, [2, 4, 5]),
     "too few names": ("x,y\n1,5,2,5\n2,5,3,5", "4 cells below 2 names.*--columns", {"columns": "a,b,y,d"}, [2, 3]),
     "two of a name": ("x,y,y\n1,2,3\n2,3,4", "two columns y.*--columns", {"columns": "x,z,y"}, [3, 4]),
-    "two tables": ("x,y\n1,2\n2,3\n3,4\n\nx,z\n1,7\n2,8\n3,9", "line 6", {"skip": 6, "header": 1}, [7, 8, 9]),
+    "two tables": ("x,y\n1,2\n2,3\n3,4\n\nx,z\n1,7\n2,8\n3,9", "2 blocks of data", {"skip": 6, "header": 1}, [7, 8, 9]),
 }
 
 

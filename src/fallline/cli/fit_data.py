@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import dataclasses
+import functools
+import itertools
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 import numpy as np
 
 from ..core.errors import InputError
+from ..data.cells import rough_value
 from ..data.dates import UNITS, Dates, in_words
 from ..data.reading import Reading
 from ..data.table import Table
 from ..fitting.data_sets import slopes_of
 from ..fitting.equation import parse_equation
 from ..fitting.formula import ARGUMENT, Formula, Tree
+from ._fit_ranges import Range, in_ranges
 
 __all__ = ["Columns", "read_columns", "read_equation"]
 
@@ -24,7 +29,7 @@ class Columns(NamedTuple):
     """The rows of a fit: each column's `values`, the `targets` that are fitted, and the line of each row.
 
     A column of dates has numbers in `values`, its unit and origin in `labels`, and its dates as text in `dates`.
-    The column of standard errors has those of the `targets`.
+    The column of standard errors has those of the `targets`. `groups` has a label for each row, if rows are grouped.
     """
 
     values: dict[str, np.ndarray]
@@ -33,12 +38,15 @@ class Columns(NamedTuple):
     labels: dict[str, str]
     dates: dict[str, list[str]]
     reading: Reading
+    groups: Sequence[str] = ()
 
 
-def read_equation(text: str, table: Table, sigma: str | None, parameters: Collection[str]) -> tuple[Formula, Formula]:
+def read_equation(
+    text: str, table: Table, sigma: str | None, parameters: Collection[str], by: Collection[str] = ()
+) -> tuple[Formula, Formula]:
     """The two sides of the equation. Columns that only a comment names are also `x` and `y`."""
     try:
-        return _equation(text, table, sigma, parameters)
+        return _equation(text, table, sigma, parameters, by)
     except InputError as error:
         names, plain = table.names, table.positional_names()
         moved = any(name in plain and name != other for name, other in zip(names, plain, strict=True))
@@ -46,21 +54,23 @@ def read_equation(text: str, table: Table, sigma: str | None, parameters: Collec
             raise
         table.rename(plain)
         try:
-            return _equation(text, table, sigma, parameters)
+            return _equation(text, table, sigma, parameters, by)
         except InputError:
             raise error from None
 
 
-def _equation(text: str, table: Table, sigma: str | None, parameters: Collection[str]) -> tuple[Formula, Formula]:
+def _equation(
+    text: str, table: Table, sigma: str | None, parameters: Collection[str], by: Collection[str]
+) -> tuple[Formula, Formula]:
     """Without a left side, text, dates and row numbers are not fitted while another column is left."""
-    reserved = [table.find(sigma, "--sigma")] if sigma else []
-    first = found = parse_equation(text, table.names, parameters=parameters, reserved=reserved)
+    reserved, names = [*([table.find(sigma, "--sigma")] if sigma else []), *by], [*table.names, *table.aliases]
+    first = found = parse_equation(text, names, parameters=parameters, reserved=reserved)
     while (name := found[0].names[0]) not in reserved:
         if name != table.index and table.kind(name) == "numbers" and (name == "y" or not table.counts_rows(name)):
             return found
         reserved.append(name)
         try:
-            found = parse_equation(text, table.names, parameters=parameters, reserved=reserved)
+            found = parse_equation(text, names, parameters=parameters, reserved=reserved)
         except InputError:
             if first[0].names[0] == table.index:
                 raise
@@ -69,31 +79,61 @@ def _equation(text: str, table: Table, sigma: str | None, parameters: Collection
 
 
 def read_columns(
-    table: Table, left: Formula, model: Formula, sigma: str | None, unit: str | None, origin: str | None
+    table: Table,
+    left: Formula,
+    model: Formula,
+    sigma: str | None,
+    unit: str | None,
+    origin: str | None,
+    *,
+    ranges: Sequence[Range] = (),
+    by: Sequence[str] = (),
+    same_time: Sequence[str] = (),
 ) -> Columns:
-    """The columns of an equation, and of `sigma`, in the rows that have them all.
+    """The columns of an equation, `sigma` and the labels `by`, in the rows that have them all and lie in `ranges`.
 
-    Dates become the number of `unit`s since `origin`, by default since the earliest one.
+    Dates become the number of `unit`s since `origin`, by default since the earliest one. For several fits on one axis
+    of time, these defaults come from all rows of the columns `same_time`.
     """
-    names = list(dict.fromkeys([*(name for name in model.names if name in table.names), *left.names]))
-    names += [sigma] if sigma is not None and sigma not in names else []
+    names = [*(name for name in model.names if name in (*table.names, *table.aliases)), *left.names]
+    names += [] if sigma is None else [sigma]
+    names += [one.column for one in ranges]
+    names = list(dict.fromkeys(names))
     dated = [name for name in names if table.kind(name) == "dates"]
-    values, rows, reading = table.select([name for name in names if name not in dated], dated)
-    lines, labels, dates = table.lines[rows], {name: name for name in names}, dict[str, list[str]]()
+    series = np.array([", ".join(row) for row in zip(*map(table.texts, by), strict=True)]) if by else None
+    texts = [name for name in by if name not in names]
+    values, rows, reading = table.select([name for name in names if name not in dated], dated, texts, series=series)
+    labels, dates, of_time = {name: name for name in names}, dict[str, list[str]](), None
+    durations = [name for name in names if table.is_duration(name)]
     if dated:
+        for name in dated:
+            table.check_clock(name)
         clock = all((table.dates(name) or Dates(values[name])).clock for name in dated)
-        times = np.concatenate([values[name] for name in dated])
-        zero = times.min() if origin is None else _origin(origin, clock)
+        whole = [table.select([], [name], series=series).columns[name] for name in same_time]
+        times = np.concatenate(whole or [values[name] for name in dated])
+        zero = times.min() if origin is None else _moment("--time-origin", origin, clock)
         span = np.ptp(times) / np.timedelta64(1, "s")
         whole_days = not clock and np.all(times == times.astype("datetime64[D]"))
-        unit = unit or next((u for u in ("days", "hours") if whole_days or span >= 2 * UNITS[u]), "seconds")
-        since = f"{unit} since {in_words(zero, clock)[0]}"
+        chosen = unit or next((u for u in ("days", "hours") if whole_days or span >= 2 * UNITS[u]), "seconds")
+        since, step = f"{chosen} since {in_words(zero, clock)[0]}", np.timedelta64(UNITS[chosen], "s")
+        of_time = functools.partial(_time_in_steps, clock, zero, step)
         for name in dated:
             dates[name], labels[name] = in_words(values[name], clock), f"{name} ({since})"
-            values[name] = (values[name] - zero) / np.timedelta64(UNITS[unit], "s")
+            values[name] = (values[name] - zero) / step
             reading = reading.noting(f"{name} is in {since} (--time-unit, --time-origin)")
-    elif unit or origin:
-        raise InputError("--time-unit" if unit else "--time-origin", unit or origin, "a formula with a column of dates")
+    elif origin or (unit and not durations):
+        raise InputError(
+            "--time-origin" if origin else "--time-unit", origin or unit, "a formula with a column of dates"
+        )
+    for name in durations:
+        values[name], labels[name] = values[name] / UNITS[unit or "seconds"], f"{name} ({unit or 'seconds'})"
+        others = tuple(note for note in reading.notes if not note.endswith("durations are read as seconds"))
+        reading = dataclasses.replace(reading, notes=(*others, f"{name} is in {unit or 'seconds'} (--time-unit)"))
+    if ranges and not (is_kept := in_ranges(ranges, values, of_time)).all():
+        reading, rows = reading.without("outside --range", table.lines[rows[~is_kept]]), rows[is_kept]
+        values = {name: column[is_kept] for name, column in values.items()}
+        dates = {name: list(itertools.compress(column, is_kept)) for name, column in dates.items()}
+    lines = table.lines[rows]
     for name in (name for name in model.names if name in values and not _is_shifted(model.tree, name)):
         if 0 < _FAR * np.ptp(values[name]) < values[name].min():
             shifted = f"({name} - {values[name].min():.12g})"
@@ -112,7 +152,8 @@ def read_columns(
         labels[sigma] = f"standard error of {left.text}"
         said = f"{sigma} is in the units of {left.names[0]}, and is propagated to {left.text} by its derivative"
         reading = reading.noting(said)
-    return Columns({name: values[name] for name in names}, targets, lines, labels, dates, reading)
+    groups = () if series is None else series[rows].tolist()
+    return Columns({name: values[name] for name in names}, targets, lines, labels, dates, reading, groups)
 
 
 def _propagated(
@@ -140,11 +181,20 @@ def _is_shifted(tree: Tree, name: str) -> bool:
     return (tree[0] in ("+", "-") and name in tree[1:]) or any(_is_shifted(part, name) for part in tree[1:])
 
 
-def _origin(text: str, clock: bool) -> np.datetime64:
+def _time_in_steps(clock: bool, zero: np.datetime64, step: np.timedelta64, text: str) -> float:
+    return float((_moment("--range", text, clock) - zero) / step)
+
+
+def _moment(flag: str, text: str, clock: bool) -> np.datetime64:
+    """A date, or a time as h, h:mm or h:mm:ss."""
     try:
-        found = np.datetime64(f"1970-01-01T{text}" if clock else text, "us")
-    except ValueError:
+        if clock:
+            seconds = rough_value(text + ":00" * (2 - text.count(":")))
+            found = np.datetime64(round(seconds * 1e6), "us")
+        else:
+            found = np.datetime64(text, "us")
+    except (ValueError, OverflowError):
         found = np.datetime64("NaT", "us")
     if np.isnat(found):
-        raise InputError("--time-origin", repr(text), "a time such as 12:00" if clock else "a date such as 2024-01-31")
+        raise InputError(flag, repr(text), "a time such as 12:00" if clock else "a date such as 2024-01-31")
     return found

@@ -12,7 +12,7 @@ import numpy as np
 from cyclopts import Parameter
 
 from ..core.certificate import Verdict
-from ..core.errors import InputError, check_choice
+from ..core.errors import InputError, check_choice, check_positive
 from ..core.records import environment, in_words
 from ..data.options import TableOptions
 from ..data.reading import printable
@@ -43,7 +43,14 @@ def fit(
     start: Values = (),
     lower: Values = (),
     upper: Values = (),
+    fix: Values = (),
     local: Flag = False,
+    loss: Literal["linear", "soft_l1", "huber", "cauchy", "arctan", "poisson"] | None = None,
+    loss_scale: float | None = None,
+    range: Annotated[Values, Parameter(allow_leading_hyphen=True)] = (),
+    by: Values = (),
+    each: Values = (),
+    shared: Values = (),
     parameters: Values = (),
     time_unit: Literal["seconds", "minutes", "hours", "days", "weeks", "years"] | None = None,
     time_origin: str | None = None,
@@ -72,8 +79,22 @@ def fit(
         Lower bounds of parameters, such as a=0,b=0.
     upper
         Upper bounds of parameters.
+    fix
+        Parameters that are held at a value, such as c=0.
     local
         Stay at the minimum that --start leads to, even if the fit is poor.
+    loss
+        How residuals count: least squares (linear), a robust loss against outliers, or poisson for counts.
+    loss_scale
+        The size of residuals from which a robust loss counts them less. By default it is estimated.
+    range
+        The part of the input that is fitted, such as 0:10, t=2: or 2024-01-01..2024-06-30. Several are joined.
+    by
+        A column of labels: the rows of each label are fitted on their own.
+    each
+        Columns that are each fitted as y, such as A1,A2, A1:H12, 'Abs*' or all.
+    shared
+        Parameters that all data sets of --by or --each have in common, such as k,c.
     parameters
         Names that are parameters although they look like a constant or a misspelled column, such as e,X.
     time_unit
@@ -88,48 +109,83 @@ def fit(
         Print nothing but errors.
     """
     from ..data.table import read_table  # only the commands that read a table load Arrow
+    from ._fit_parts import Request, by_columns, by_groups, equation_for_each
+    from ._fit_ranges import read_ranges
+    from ._fit_several import fit_parts, show_members
     from .fit_data import read_columns, read_equation
 
     use_precision("64")
     table = read_table(data, reader)
-    items = [part for item in (*parameters, *start, *lower, *upper) for part in item.split(",")]
-    left, model = read_equation(formula, table, sigma, {item.partition("=")[0].strip() for item in items})
-    names = [name for name in model.names if name not in table.names]
-    given = _values("--start", start, names)
-    low, high = _values("--lower", lower, names), _values("--upper", upper, names)
-    bounds = {name: (low.get(name, -math.inf), high.get(name, math.inf)) for name in names}
-    for name, (least, most) in bounds.items():
-        if not least < most:
-            raise InputError("--upper", f"{name}={most:g}", f"more than its lower bound, {least:g}")
-        if not least <= given.get(name, least) <= most:
-            raise InputError("--start", f"{name}={given[name]:g}", f"a number from {least:g} to {most:g}, its bounds")
+    declared = {item.partition("=")[0].strip() for item in _split((*parameters, *start, *lower, *upper, *fix, *shared))}
+    groups = [table.find(name, "--by") for item in by for name in ([item] if item in table.names else _split([item]))]
+    fitted: list[str] = []  # with --each
+    if each:
+        reserved = [*groups, *([table.find(sigma, "--sigma")] if sigma else [])]
+        left, model, fitted = equation_for_each(formula, table, each, reserved, declared)
+    else:
+        left, model = read_equation(formula, table, sigma, declared, groups)
+    inputs = [name for name in model.names if name in (*table.names, *table.aliases)]
+    names = [name for name in model.names if name not in inputs]
+    given, bounds = _starts_and_bounds(names, start, lower, upper, fix)
     errors = None if sigma is None else table.find(sigma, "--sigma")
-    columns = read_columns(table, left, model, errors, time_unit, time_origin)
-    count = len(columns.targets)
+    ranges = read_ranges(range, table, inputs)
+    options = _loss_options(loss, loss_scale, sigma) | {"local": local, "progress": False if quiet else "auto"}
+    for name in _split(shared):
+        check_choice("--shared", name, names)
+    if shared and not (by or each):
+        raise InputError("--shared", ",".join(shared), "none without several data sets: give --by or --each too")
+    if out is not None:
+        check_folder(out)
+    flags = {"sigma": sigma, "start": start, "lower": lower, "upper": upper, "fix": fix, "parameters": parameters}
+    flags |= {"loss": loss, "loss-scale": loss_scale, "range": range, "by": by, "each": each, "shared": shared}
+    flags |= {"time-unit": time_unit, "time-origin": time_origin}
+    command = command_line("fit", str(data), formula, *_reader_flags(reader), *["--local"] * local, **flags)
+    head = {"command": command, "formula": f"{left.text} = {model.text}"}
+
+    if by or each:
+        request = Request(left, model, errors, time_unit, time_origin, ranges, groups)
+        parts = by_columns(table, request, fitted) if each else by_groups(table, request)
+        low, high = ({name: ends[side] for name, ends in bounds.items()} for side in (0, 1))
+        options |= {
+            "p0": {name: given.get(name) for name in names},
+            "lower": low,
+            "upper": high,
+            "shared": _split(shared),
+        }
+        members = fit_parts(model, parts, names, options)
+        return show_members(members, (left, model), parts, head, out, "json" if json else "quiet" if quiet else "text")
+
+    columns = read_columns(table, left, model, errors, time_unit, time_origin, ranges=ranges)
+    count, free = len(columns.targets), sum(least < most for least, most in bounds.values())
     if count < len(names):
         expected = f"at least as many as the formula has parameters, {len(names)}: {', '.join(names)}"
         raise InputError("DATA", f"{count} rows", expected)
-    inputs = {name: columns.values[name] for name in model.names if name not in names}
-    known = Data(inputs, columns.targets, None if errors is None else columns.values[errors])
-    if out is not None:
-        check_folder(out)
-    found = fit_formula(model, known, given, bounds, progress=False if quiet else "auto", local=local)
+    if loss == "poisson" and columns.targets.min() < 0:
+        got = f"poisson for {columns.targets.min():g} in line {columns.lines[np.argmin(columns.targets)]}"
+        raise InputError("--loss", got, "counts of at least 0")
+    known = {name: columns.values[name] for name in inputs} or {"line": columns.lines * 1.0}  # a constant has no input
+    found = fit_formula(
+        model,
+        Data(known, columns.targets, None if errors is None else columns.values[errors]),
+        given,
+        bounds,
+        **options,
+    )
     if found is None:
         got = f"{model.text!r}, which has no finite value for some rows wherever it starts"
         raise InputError(ARGUMENT, got, "a formula that is defined for all rows, or other values by --start")
     solution = found.solution
     verdict = str(solution.status) if solution.certificate is None else str(solution.certificate.verdict)
-    flags = {"sigma": sigma, "start": start, "lower": lower, "upper": upper, "parameters": parameters}
-    flags |= {"time-unit": time_unit, "time-origin": time_origin}
     about: dict[str, Any] = {
-        "command": command_line("fit", str(data), formula, *_reader_flags(reader), **flags),
-        "formula": f"{left.text} = {model.text}",
+        **head,
         "rows": count,
-        "degrees of freedom": count - len(names),
+        "degrees of freedom": count - free,
         "status": solution.status.name,
         "verdict": verdict,
         "parameters": _parameters(found),
         "measures": solution.measures,
+        **({} if found.whole.loss_scale is None else {"loss scale": found.whole.loss_scale}),
+        "warnings": list(solution.warnings),
         "starts": {"tried": found.starts, "ended here": found.reached},
         "other minima": [{"R²": share, "parameters": point} for share, point in found.others],
         "read": [columns.reading.about()],
@@ -142,7 +198,9 @@ def fit(
         print_json(about)
     elif not quiet:
         print_read([columns.reading])
-        print(printable(f"{about['formula']}, {count} rows, {count - len(names)} degrees of freedom"))
+        print(printable(f"{about['formula']}, {count} rows, {count - free} degrees of freedom"))
+        if found.whole.loss_scale is not None:
+            print(f"{loss} loss of scale {found.whole.loss_scale:.3g} (--loss-scale)")
         print(solution)
         if solution.uncertainty is None:
             print("\n".join(f"  {name}  {value}" for name, value in _rows(found)))
@@ -162,9 +220,41 @@ def _reader_flags(reader: TableOptions | None) -> list[str]:
     return [f"--{name.replace('_', '-')}={value}" for name, value in given.items()]
 
 
+def _split(items: Sequence[str]) -> list[str]:
+    return [part.strip() for item in items for part in item.split(",")]
+
+
+def _starts_and_bounds(
+    names: Sequence[str], start: Sequence[str], lower: Sequence[str], upper: Sequence[str], fix: Sequence[str]
+) -> tuple[Point, dict[str, tuple[float, float]]]:
+    """The given starts, and the bounds of each parameter, which are equal for a fixed one."""
+    given, fixed = _values("--start", start, names), _values("--fix", fix, names)
+    low, high = _values("--lower", lower, names), _values("--upper", upper, names)
+    bounds = {name: (low.get(name, -math.inf), high.get(name, math.inf)) for name in names}
+    for name, (least, most) in bounds.items():
+        if not least < most:
+            raise InputError(
+                "--upper", f"{name}={most:g}", f"more than its lower bound, {least:g}; --fix holds a value"
+            )
+        for flag, values in (("--start", given), ("--fix", fixed)):
+            if not least <= values.get(name, least) <= most:
+                raise InputError(flag, f"{name}={values[name]:g}", f"a number from {least:g} to {most:g}, its bounds")
+    return given | fixed, bounds | {name: (value, value) for name, value in fixed.items()}
+
+
+def _loss_options(loss: str | None, scale: float | None, sigma: str | None) -> dict[str, Any]:
+    if scale is not None:
+        check_positive("--loss-scale", scale)
+        if loss in (None, "linear", "poisson"):
+            raise InputError("--loss-scale", scale, "none without a robust --loss, such as soft_l1")
+    if loss == "poisson" and sigma is not None:
+        raise InputError("--sigma", sigma, "none with --loss poisson: counts have errors of their own")
+    return {"loss": loss or "linear", "loss_scale": scale}
+
+
 def _values(flag: str, items: Sequence[str], names: Sequence[str]) -> Point:
     """The numbers of `a=1,b=0.5`."""
-    found = parse_settings(flag, [part for item in items for part in item.split(",")])
+    found = parse_settings(flag, _split(items))
     for name, value in found.items():
         check_choice(flag, name, names)
         if isinstance(value, bool) or not isinstance(value, int | float) or not math.isfinite(value):
@@ -190,7 +280,9 @@ def _search(found: Fit) -> str:
     """What is known of other fits."""
     names = list(found.solution.x)
     certificate = found.solution.certificate
-    if (certificate and certificate.verdict is Verdict.GLOBAL_MINIMUM) or found.formula.linear(names) == names:
+    if (certificate and certificate.verdict is Verdict.GLOBAL_MINIMUM) or (
+        found.formula.linear(names) == names and found.whole.loss_scale is None
+    ):
         return "No parameters fit better."
     if found.starts == 1:
         return "One start was tried: others may lead to a better fit."
@@ -202,14 +294,15 @@ def _picture(found: Fit, left: Formula, columns: Columns) -> Picture:
     data, fitted = found.data, found.at(found.data.inputs)
     if len(data.inputs) == 1:
         ((name, x),) = data.inputs.items()
-        label, line = columns.labels[name], line_over(x)
+        label, line = columns.labels.get(name, name), line_over(x)
         grid = {name: line}
     else:
         order = np.argsort(fitted)[np.linspace(0, len(fitted) - 1, min(len(fitted), _POINTS)).astype(int)]
         label, x, line = "fitted value", fitted, fitted[order]
         grid = {name: values[order] for name, values in data.inputs.items()}
     labels = (label, columns.labels[left.tree] if isinstance(left.tree, str) else left.text)
-    return Picture(labels, x, data.targets, data.sigma, fitted, line, found.at(grid), found.band(grid))
+    terms = found.whole.predict(grid, components=True) if len(data.inputs) == 1 else {}
+    return Picture(labels, x, data.targets, data.sigma, fitted, line, found.at(grid), found.band(grid), terms)
 
 
 def _outputs(found: Fit, left: Formula, columns: Columns) -> dict[str, Output]:

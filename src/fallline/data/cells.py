@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import functools
+import math
 import re
 from collections.abc import Collection
 from typing import Literal
 
-__all__ = ["MISSING", "MONTH", "RULE", "SUMMARY", "Kind", "is_unit", "kind"]
+__all__ = ["DAYS", "MISSING", "MONTH", "RULE", "SUMMARY", "Kind", "is_unit", "kind", "rough_value"]
 
 Kind = Literal["missing", "value", "text"]
 
@@ -18,6 +20,9 @@ MISSING = frozenset({
 """Marks of missing values, in lower case."""
 
 MONTH = "(?:jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*"
+DAYS = r"\d{1,4}(?: ?d(?:ays?)?,? ?|\.)"
+"""The whole days of a duration, as Python, pandas and .NET write them."""
+
 RULE = r"^(?:[-=_*~+:| ]{3,}|(?:```|~~~)\w*)$"
 """A line that only draws: under a header, or the fence of a block of code."""
 
@@ -37,7 +42,8 @@ _DAY = (
     r"\d{1,4}[-/.]\d\d?[-/.]\d{1,4}|\d{4}[-/]\d\d?|\d\d?[-/]\d{4}|\d{4}[- ]?[qmw]\d\d?|q\d[- /]?\d{4}|\d{4}年[\d月日]+"
     rf"|(?:\d{{1,4}}[-./ ]*)?{MONTH}[-./ ]*\d{{1,4}}(?:(?:, |[-/ ])\d{{2,4}})?|\d{{4}}[- ]{MONTH}"
 )
-_VALUE = re.compile(rf"{_NUMBER}|(?:{_DAY})(?:(?:,? |t){_CLOCK})?|{_CLOCK}", re.IGNORECASE)
+_DURATION = rf"(?:{DAYS})?\d{{1,5}}:\d\d(?::\d\d)?(?:[.,]\d+)?"
+_VALUE = re.compile(rf"{_NUMBER}|(?:{_DAY})(?:(?:,? |t){_CLOCK})?|{_CLOCK}|{_DURATION}", re.IGNORECASE)
 _UNIT = re.compile(
     r"[(\[].*[)\]]|(?:(?:[pnuµμmcdhkMGT]?(?:s|m|g|l|L|V|A|W|J|N|K|M|F|T|S|Pa|Hz|eV|Ω|[Oo]hm|mol|bar|Wh|rad|B)"
     r"|°\s?[CFK]?|º[CF]|℃|[Dd]eg\s?[CF]?|C|%|‰|Å|h|d|1|[$€£¥]|USD|EUR|GBP|TS|RN|ppm|ppb|rpm|psi|atm|dBm?|AU|mAU|a\.u\."
@@ -53,6 +59,14 @@ def kind(cell: str, marks: Collection[str] = ()) -> Kind:
     return (
         "value" if len(cell) < 400 and _VALUE.fullmatch(cell if cell.isascii() else cell.translate(_NARROW)) else "text"
     )
+
+
+def rough_value(cell: str) -> float:
+    """A number that grows with a plain number or a time, to see whether rows are in order; NaN for any other cell."""
+    try:
+        return functools.reduce(lambda high, low: 60 * high + low, map(float, cell.replace(",", ".").split(":")))
+    except ValueError:
+        return math.nan
 
 
 def is_unit(cell: str) -> bool:

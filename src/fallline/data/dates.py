@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from ._durations import as_clock, read_clock
 from .arrow import compute as pc
 from .arrow import pa
 from .cells import MONTH
@@ -27,17 +28,24 @@ _PLAIN = ("%Y %m %d", "%Y %m", "%m %Y", "%d %b %Y", "%b %d %Y", "%Y %b %d", "%b 
 
 
 class Dates(NamedTuple):
-    """A column's times in microseconds, NaT where a cell has none. `clock`: they have no day, and begin in 1970."""
+    """A column's times in microseconds, NaT where a cell has none. `clock`: they have no day, and begin in 1970.
+
+    `doubtful` is the row of a time that was read as h:mm, but may as well be m:ss.
+    """
 
     values: np.ndarray
     clock: bool = False
     note: str = ""
+    doubtful: int | None = None
 
 
-def read_dates(column: Any, order: str | None, first_year: int | None = None) -> Dates | None:
+def read_dates(
+    column: Any, order: str | None, first_year: int | None = None, name: str = "", clock: str | None = None
+) -> Dates | None:
     """The times of a column whose missing cells are null; None unless most of the others have one.
 
-    Times with a zone are given in UTC. `first_year` is the earliest year that two digits can mean.
+    Times with a zone are given in UTC. `first_year` is the earliest year that two digits can mean. `clock`, or
+    else the `name` of the column, says whether 1:30 is h:mm or m:ss.
 
     **Raises:** `AmbiguousError` where day and month can be swapped, and neither reading is the more regular one.
     """
@@ -46,6 +54,9 @@ def read_dates(column: Any, order: str | None, first_year: int | None = None) ->
         return Dates(pc.cast(column, pa.timestamp("us")).to_numpy())
     except pa.ArrowInvalid:
         pass
+    if (times := read_clock(column, name, clock)) is not None:
+        elapsed = np.round(times.seconds * 1e6).astype("timedelta64[us]")
+        return Dates(np.datetime64(0, "us") + elapsed, True, times.note, times.doubtful)
     parts = pc.extract_regex(column, _PARTS)
     coded = pc.dictionary_encode(pc.struct_field(parts, "day").combine_chunks())
     days, places = coded.dictionary.to_pylist(), coded.indices.fill_null(len(coded.dictionary)).to_numpy()
@@ -149,6 +160,8 @@ def in_words(dates: Any, clock: bool = False) -> list[str]:
     dates = np.atleast_1d(dates)
     if dates.dtype.kind != "M":
         return [f"{time:.14g}" for time in dates]
+    if clock and len(dates) and dates.max() >= np.datetime64(1, "D"):  # elapsed times
+        return [as_clock(seconds) for seconds in ((dates - np.datetime64(0, "s")) / np.timedelta64(1, "s")).tolist()]
     unit = next(unit for unit in ("D", "s", "ms", "us") if np.all(dates.astype(f"datetime64[{unit}]") == dates))
     texts = np.datetime_as_string(dates, "s" if clock and unit == "D" else unit).tolist()  # type: ignore[arg-type]
     return [text.partition("T")[2] if clock else text.replace("T", " ") for text in texts]

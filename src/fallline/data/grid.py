@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import dataclasses
 import datetime
+import functools
 import io
 import itertools
 import zipfile
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from ..core.errors import InputError, check_choice
 from . import limits
+from ._durations import with_elapsed_times
 from ._expansion import check_archive, check_cells, check_parquet
+from ._padding import without_padding
 from .arrow import compute as pc
 from .arrow import pa
 from .layout import Layout, Row, find_layout, sniff, split
@@ -24,7 +27,7 @@ from .options import DELIMITERS, TableOptions
 from .reading import listed
 from .source import EXPECTED, as_utf8, read_bytes
 
-__all__ = ["Grid", "read_grid"]
+__all__ = ["Grid", "Read", "grid_reader", "read_grid"]
 
 _SAMPLE_LINES, _SAMPLE_BYTES = 1000, 1 << 20
 _WORKBOOKS = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
@@ -40,17 +43,39 @@ class Grid:
     layout: Layout
     format: list[str]
     above: list[int] = dataclasses.field(default_factory=list)  # the lines above the data that are not blank
+    preamble: list[Row] = dataclasses.field(default_factory=list)  # all rows above the data
+    durations: set[int] = dataclasses.field(default_factory=set)  # columns of typed durations, which are in seconds
+
+
+Read = Callable[[TableOptions, range | None], Grid]
+"""The cells of a file under some options: of all its lines, or of a range of them."""
 
 
 def read_grid(path: Path, file: str, options: TableOptions, argument: str) -> Grid:
-    """The cells of a file, whose kind is known by its content."""
+    """The cells of a file."""
+    return grid_reader(path, file, options, argument)(options, None)
+
+
+def grid_reader(path: Path, file: str, options: TableOptions, argument: str) -> Read:
+    """The reader of a file, whose kind is known by its content."""
     data = read_bytes(path, argument)
     if data.startswith(b"PAR1"):
-        return _parquet(data, file, argument)
+        return lambda *_: _parquet(data, file, argument)
     if data.startswith(_WORKBOOKS):
-        return _workbook(data, file, options, argument)
+        return functools.partial(_of_sheet, _sheet(data, file, options, argument))
     data, encoding = as_utf8(data, options.encoding, file, argument)
-    wanted = max(options.skip or 0, options.header or 0) + _SAMPLE_LINES
+    return functools.partial(_of_text, data, encoding, file, argument)
+
+
+def _of_text(data: bytes, encoding: str, file: str, argument: str, options: TableOptions, part: range | None) -> Grid:
+    """The cells of a text file, or of its lines in `part`."""
+    if part is not None:  # blank lines in the place of those above keep the numbers of the others
+        ends = np.append(0, np.flatnonzero(np.frombuffer(data, np.uint8) == ord("\n")) + 1)
+        data = (
+            b"\n" * (part.start - 1)
+            + data[ends[part.start - 1] : ends[part.stop - 1] if part.stop <= len(ends) else None]
+        )
+    wanted = max(options.skip or 0, options.header or 0, part.start if part else 0) + _SAMPLE_LINES
     sample, stream = list[str](), io.BytesIO(data)
     while len(sample) < wanted and (stream.tell() < _SAMPLE_BYTES or len(sample) < wanted - _SAMPLE_LINES + 20):
         if not (line := stream.readline()):
@@ -59,7 +84,7 @@ def read_grid(path: Path, file: str, options: TableOptions, argument: str) -> Gr
         most = max(map(line.count, (b",", b";", b"\t")))
         limits.check_size(argument, file, most + 1, limits.COLUMNS, "columns")
     del stream
-    layout = sniff(sample or [""], options)
+    layout = sniff(without_padding(sample) or [""], options)
     if layout.first > len(sample):
         raise InputError(argument, f"{file} without data", EXPECTED)
     start = sum(len(line.encode()) + 1 for line in sample[: layout.first - 1])
@@ -77,6 +102,7 @@ def read_grid(path: Path, file: str, options: TableOptions, argument: str) -> Gr
     names = {mark: f"{name}-separated" for name, mark in DELIMITERS.items()} | {DELIMITERS["none"]: "one column"}
     grid.format = [names.get(layout.delimiter, f"separated by {layout.delimiter}"), encoding]
     grid.above = [number for number, line in enumerate(sample[: layout.first - 1], 1) if line.strip(" \t,;")]
+    grid.preamble = split(sample[: layout.first - 1], layout.delimiter)
     if not options.encoding and not encoding.startswith("UTF"):
         layout.notes.append(f"the encoding {encoding} is a guess (--encoding)")
     return grid
@@ -181,7 +207,9 @@ def _parquet(data: bytes, file: str, argument: str) -> Grid:
     names = ["" if name.startswith("__index_level_") else name for name in table.column_names]
     layout = Layout("", len(names), [], 1, Row(0, [names[place] for place in places]))
     columns = [_typed(table.column(place)) for place in places]
-    return Grid(columns, np.arange(1, len(table) + 1), np.full(len(table), len(names)), layout, ["Parquet"])
+    durations = {k for k, place in enumerate(places) if pa.types.is_duration(table.column(place).type)}
+    lines, widths = np.arange(1, len(table) + 1), np.full(len(table), len(names))
+    return Grid(columns, lines, widths, layout, ["Parquet"], durations=durations)
 
 
 def _typed(column: Any) -> Any:
@@ -201,7 +229,17 @@ def _typed(column: Any) -> Any:
     return pa.chunked_array([pa.array([_text(cell) for cell in column.to_pylist()], pa.string())])
 
 
-def _workbook(data: bytes, file: str, options: TableOptions, argument: str) -> Grid:
+class _Sheet(NamedTuple):
+    """The name of a sheet, the line of its first row, its rows, its columns of durations, and notes."""
+
+    name: str
+    top: int
+    rows: list[list[str]]
+    durations: set[int]
+    notes: list[str]
+
+
+def _sheet(data: bytes, file: str, options: TableOptions, argument: str) -> _Sheet:
     from python_calamine import CalamineError, CalamineWorkbook, SheetTypeEnum
 
     try:
@@ -216,20 +254,30 @@ def _workbook(data: bytes, file: str, options: TableOptions, argument: str) -> G
             name = {str(number): name for number, name in enumerate(names, 1)}.get(name, name)
             check_choice("--sheet", name, names)
         sheet = book.get_sheet_by_name(name)
-        cells = [[_text(cell) for cell in row] for row in sheet.to_python()]
+        columns = [with_elapsed_times(column) for column in zip(*sheet.to_python(), strict=True)]
+        cells = [list(map(_text, row)) for row in zip(*(column for column, _ in columns), strict=True)]
     except (CalamineError, zipfile.BadZipFile, zlib.error, EOFError, IndexError, NotImplementedError) as error:
         raise InputError(argument, f"{file}, which is no readable workbook ({error})", EXPECTED) from None
     if not cells:
         raise InputError(argument, f"{file} without data in the sheet {name}", f"{EXPECTED}; --sheet names another")
-    top = (sheet.start or (0, 0))[0] + 1
+    is_chosen = options.sheet is None and len(names) > 1
+    notes = [f"of the sheets {listed(names)}, {name} has the most numbers (--sheet)"] * is_chosen
+    durations = {place for place, (_, is_duration) in enumerate(columns) if is_duration}
+    return _Sheet(name, (sheet.start or (0, 0))[0] + 1, cells, durations, notes)
+
+
+def _of_sheet(sheet: _Sheet, options: TableOptions, part: range | None) -> Grid:
+    """The cells of a sheet, or of its lines in `part`."""
+    top = max(sheet.top, part.start if part else 0)
+    cells = sheet.rows if part is None else sheet.rows[top - sheet.top : part.stop - sheet.top]
     wanted = max(options.skip or 0, options.header or 0) + _SAMPLE_LINES
-    layout = find_layout([Row(line, row) for line, row in enumerate(cells[:wanted], top)], "", options)
-    if options.sheet is None and len(names) > 1:
-        layout.notes.append(f"of the sheets {listed(names)}, {name} has the most numbers (--sheet)")
-    body = cells[layout.first - top :]
-    above = [line for line, row in enumerate(cells[: layout.first - top], top) if any(row)]
+    rows = [Row(line, row) for line, row in enumerate(cells[:wanted], top)]
+    layout = find_layout(rows, "", options)
+    layout.notes += sheet.notes
+    body, preamble = cells[layout.first - top :], rows[: layout.first - top]
     lines, widths = layout.first + np.arange(len(body)), np.full(len(body), layout.width)
-    return Grid(_transposed(body, layout.width), lines, widths, layout, [f"sheet {name}"], above)
+    above, form = [row.line for row in preamble if any(row.cells)], [f"sheet {sheet.name}"]
+    return Grid(_transposed(body, layout.width), lines, widths, layout, form, above, preamble, sheet.durations)
 
 
 def _count_numbers(sheet: Any) -> int:

@@ -29,7 +29,7 @@ def _without_unit(name: str) -> str:
     """`time` of `time (s)`, `time [s]` and `time / s`; but `log(x)` is not `log`."""
     if re.match(r"(?i)(log\d*|ln|exp|sqrt|abs|sin|cos|tan)\(", name):
         return name
-    return re.sub(r"\s*(?:[(（][^()]*[)）]|\[[^\[\]]*\])$|\s+/\s+\S+$", "", name)
+    return re.sub(r"(?:\s*(?:[(（][^()]*[)）]|\[[^\[\]]*\])|\s+/\s+\S+?)(?=(?:#\d+)?$)", "", name)
 
 
 def _forms(name: str) -> set[str]:

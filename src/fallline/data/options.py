@@ -19,6 +19,7 @@ _CHOICES = {
     "bad_rows": ("error", "skip"),
     "totals": ("keep", "skip"),
     "percent": ("number", "fraction"),
+    "clock": ("h:mm", "m:ss"),
 }
 _SWITCHES = ("index", "midnight")
 
@@ -64,6 +65,10 @@ class TableOptions:
         Whether a time of day that is earlier than the one above it belongs to the next day.
     percent
         Whether 17% is the number 17, as by default, or the fraction 0.17.
+    clock
+        Whether 1:30 is hours and minutes, or minutes and seconds.
+    block
+        Of several tables below each other, the number of one; or all, which adds the column `block` with that number.
     """
 
     delimiter: str | None = None
@@ -83,6 +88,8 @@ class TableOptions:
     first_year: int | None = None
     midnight: bool | None = None
     percent: Literal["number", "fraction"] | None = None
+    clock: Literal["h:mm", "m:ss"] | None = None
+    block: str | int | None = None
 
     def __post_init__(self) -> None:
         for name, value in self.given().items():
@@ -93,6 +100,9 @@ class TableOptions:
             elif name == "first_year":
                 if type(value) is not int or not 1000 <= value <= 9900:
                     raise InputError(flag, repr(value), "a year of four digits, such as 1950")
+            elif name == "block":
+                if value != "all" and not (str(value).isdecimal() and int(value) > 0):
+                    raise InputError(flag, repr(value), "a number from 1 on, or all")
             elif not isinstance(value, bool if name in _SWITCHES else str):
                 raise InputError(flag, repr(value), "true or false" if name in _SWITCHES else "text")
             elif name in _CHOICES and (name, value) not in (("decimal", "."), ("decimal", ",")):

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from ._padding import count_zero_rows
 from .arrow import compute as pc
 from .arrow import is_text, matches, pa
 from .cells import RULE, SUMMARY, kind
@@ -16,7 +17,7 @@ from .totals import subtotals
 
 __all__ = ["data_rows"]
 
-_FOOTER = 200  # rows
+_FOOTER, _MAX_PADDING = 200, 20_000  # rows
 _TOTALS = "totals (--totals keep)"
 
 
@@ -60,6 +61,8 @@ def data_rows(grid: Grid, options: TableOptions) -> tuple[np.ndarray, dict[str, 
         same = odd[pc.is_in(starts, pa.array(layout.header.cells[:3])).to_numpy(zero_copy_only=False)]
         names = [cell for cell in layout.header.cells if cell]
         drop("the header again", [row for row in same[:10_000] if [c for c in _cells(grid, row) if c] == names])
+    if options.footer is None and layout.numeric and len(grid.columns) > 1:
+        drop("padding (--footer 0 keeps it)", _padding(grid, np.flatnonzero(keep & ~empty)))
     if options.footer is not None:
         drop("by --footer", np.flatnonzero(keep)[::-1][: options.footer])
     summed = options.totals == "skip" or (options.totals is None and options.footer != 0)
@@ -72,7 +75,31 @@ def data_rows(grid: Grid, options: TableOptions) -> tuple[np.ndarray, dict[str, 
         drop(_TOTALS, sorted({*totals, *labeled, *inner}) if summed else [])
         drop("below the table (--footer 0 keeps them)", footer)
         drop("", np.arange(len(keep) - int(np.argmax((keep & ~empty)[::-1])), len(keep)))
+        _complete_short_rows(grid, np.flatnonzero(keep))
     return keep, left_out
+
+
+def _padding(grid: Grid, rows: np.ndarray) -> np.ndarray:
+    """The rows of zeros that end the data. Notes may follow them."""
+    place = min(grid.layout.numeric[0], 99)
+    column = _taken(grid.columns[place], rows[-_FOOTER:])
+    timed = np.flatnonzero(matches(column, r"^\d"))
+    if not len(timed) or not re.fullmatch("[0:.,]+", column[int(timed[-1])].as_py()):
+        return rows[:0]
+    rows = rows[: len(rows) - len(column) + timed[-1] + 1][-_MAX_PADDING:]
+    cells = list(zip(*(_taken(column, rows).to_pylist() for column in grid.columns[:100]), strict=True))
+    return rows[len(rows) - count_zero_rows(cells, place) :]
+
+
+def _complete_short_rows(grid: Grid, rows: np.ndarray) -> None:
+    """Two or more last rows of one shorter length have missing values. A single one may have been cut off."""
+    widths = grid.widths[rows]
+    if (
+        len(rows) > 2
+        and widths[-2] == widths[-1] < grid.layout.width
+        and (grid.layout.delimiter != " " or widths[-1] == 1)
+    ):
+        grid.widths[rows[len(rows) - int(np.argmax(widths[::-1] != widths[-1])) :]] = grid.layout.width
 
 
 def _cells(grid: Grid, row: int) -> list[str]:
@@ -121,6 +148,8 @@ def _tail(grid: Grid, rows: np.ndarray, empty: np.ndarray) -> tuple[list[int], l
             or (alone and (place in layout.numeric or ":" in cells[place]))
         ):
             footer = [later for later in rows.tolist() if later >= row]
+        elif fits and kinds[0] == "value" and 2 * numeric.count("value") > len(numeric):
+            break  # a row of data with a faulty cell, such as an overflow
     return totals, footer
 
 

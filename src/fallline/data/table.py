@@ -1,7 +1,7 @@
 """The one reader of tables: text files in any common dialect, workbooks and Parquet files.
 
-`grid.py` splits a file into cells, `layout.py` and `rows.py` tell its data from the rest, and `numbers.py` and
-`dates.py` convert the columns that are asked for.
+`grid.py` splits a file into cells, `layout.py`, `_blocks.py` and `rows.py` tell its data from the rest, and
+`numbers.py` and `dates.py` convert the columns that are asked for.
 """
 
 from __future__ import annotations
@@ -17,11 +17,12 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ..core.errors import InputError, check_choice
+from ._block_choice import chosen_blocks
 from .arrow import compute as pc
 from .arrow import is_text, matches, pa
 from .cells import kind
 from .dates import Dates, read_dates
-from .grid import Grid, read_grid
+from .grid import Grid, grid_reader
 from .names import spellings
 from .numbers import AmbiguousError, Numbers, decimal_marks, missing_cells, read_numbers, with_percent, without
 from .options import TableOptions
@@ -53,7 +54,8 @@ def read_table(
     """
     options = TableOptions.of(options)
     file = "standard input" if str(path) == "-" else Path(path).name
-    return Table(read_grid(Path(path), file, options, argument), file, options, argument)
+    grid = chosen_blocks(grid_reader(Path(path), file, options, argument), file, options, argument)
+    return Table(grid, file, options, argument)
 
 
 class Table:
@@ -92,6 +94,7 @@ class Table:
         self._width, self._places = len(columns), places
         self.header = [header[place] for place in places] if layout.header else None
         self._columns = [columns[place] for place in places]
+        self._durations = {k for k, place in enumerate(places) if place in grid.durations}
         self._numbers: dict[int, Numbers] = {}
         self._dates: dict[int, Dates | None] = {}
         self._compacts: dict[int, Dates | None] = {}
@@ -121,7 +124,7 @@ class Table:
         return [*"xy", *(f"column{place}" for place in range(3 + skipped, count + 1))][: count - skipped]
 
     def rename(self, names: Sequence[str]) -> None:
-        """Give the columns these names. Columns of one name cannot be asked for."""
+        """Give the columns these names. Repeated ones are `name#1`, `name#2`, …; in `names` the first is `name`."""
         self.twice = {name for name, count in Counter(names).items() if count > 1}
         seen = Counter[str]()
         self.names: list[str] = []
@@ -129,16 +132,31 @@ class Table:
             seen[name] += 1
             self.names.append(name if seen[name] == 1 else f"{name}#{seen[name]}")
         self._by_name = {name: place for place, name in enumerate(self.names)}
+        self.aliases = [f"{name}#1" for name in self.names if name in self.twice]
+        self._by_name |= {alias: self._by_name[alias[:-2]] for alias in self.aliases}
+
+    def copies(self, name: str) -> list[str]:
+        """The columns that have this name in the file, each by a name of its own."""
+        later = [other for other in self.names if re.fullmatch(rf"{re.escape(name)}#\d+", other)]
+        return [f"{name}#1", *later] if name in self.twice else [name]
+
+    def is_duration(self, name: str) -> bool:
+        """Whether the file stores a column as durations. Its numbers are seconds."""
+        return self._place(name) in self._durations
 
     def find(self, name: str, argument: str) -> str:
         """The name of the column that a user means, who may have left out the unit or changed the case."""
         if name in self._by_name:
             return name
-        known = spellings(self.names)
+        known = spellings([*self.names, *self.aliases])
         alike = {column for form, column in known.items() if form.casefold() == name.casefold()}
         if name not in known and len(alike) != 1:
             check_choice(argument, name, self.names)
         return known.get(name) or alike.pop()
+
+    def position(self, name: str) -> int:
+        """The index of a column."""
+        return self._place(name)
 
     def _place(self, name: str) -> int:
         return self._by_name[self.find(name, "column")]
@@ -222,8 +240,13 @@ class Table:
             missing = missing_cells(column, self.options.missing_marks)
             column = without(column, missing)
             try:
+                options = self.options
                 dated = matches(column[:10_000], r"\d").any()
-                self._dates[place] = read_dates(column, self.options.dates, self.options.first_year) if dated else None
+                self._dates[place] = (
+                    read_dates(column, options.dates, options.first_year, self.names[place], options.clock)
+                    if dated
+                    else None
+                )
             except AmbiguousError as error:
                 got = f"{self._cell(place, error.args[0])}, where day and month may be in either order"
                 raise InputError(self.argument, got, "--dates dmy or --dates mdy") from None
@@ -248,15 +271,29 @@ class Table:
         words = np.array([_clean(word) for word in coded.dictionary.to_pylist()], object)
         return words[coded.indices.to_numpy()].tolist()
 
+    def check_clock(self, name: str) -> None:
+        """Refuse times such as 1:30 whose unit is in doubt. Readers that need only their order do not ask."""
+        if (found := self.dates(name)) and found.doubtful is not None:
+            cell = self._cell(self._place(name), found.doubtful)
+            got = f"{cell}, which may be hours and minutes, or minutes and seconds"
+            raise InputError(self.argument, got, "--clock h:mm or --clock m:ss")
+
     def _cell(self, place: int, row: int) -> str:
         text = str(self._columns[place][row].as_py())
         text = text if len(text) <= 60 else f"{text[:60]}…"
         return f"{text!r} in column {self.names[place]}, line {self.lines[row]} of {self.file}"
 
     def select(
-        self, numbers: Sequence[str] = (), dates: Sequence[str] = (), texts: Sequence[str] = (), gaps: bool = False
+        self,
+        numbers: Sequence[str] = (),
+        dates: Sequence[str] = (),
+        texts: Sequence[str] = (),
+        gaps: bool = False,
+        series: np.ndarray | None = None,
     ) -> Selection:
         """These columns, in the rows where none of them is missing; with `gaps`, missing numbers stay as NaN.
+
+        `series` has a label for each row; only within one of them do times of day run on past midnight.
 
         **Raises:** `InputError` for a faulty row, unless the options say to skip it, and if no row is left.
         """
@@ -268,8 +305,15 @@ class Table:
                 left_out[reason], keep[rows] = self.lines[rows], False
 
         places = {name: self._place(name) for name in (*numbers, *dates, *texts)}
-        if twice := self.twice.intersection(places):
-            raise InputError(self.argument, f"{self.file} with two columns {min(twice)}", "other names, by --columns")
+        for name in sorted(self.twice.intersection(places)):
+            copies = self.copies(name)
+            if not all(self._columns[self._place(copy)].equals(self._columns[places[name]]) for copy in copies):
+                got = f"{self.file} with {'two' if len(copies) == 2 else len(copies)} columns {name}"
+                raise InputError(
+                    self.argument,
+                    got,
+                    f"one of {listed(copies, 4)}; or --each to fit them all, or other names by --columns",
+                )
         needed = self.layout.width if self.layout.delimiter == " " else self._places[max(places.values())] + 1
         ragged = (self._widths > self._width) | (self._widths < min(needed, self.layout.width))
         if ragged.any() and not skip:
@@ -282,11 +326,14 @@ class Table:
         for name, place in places.items():
             columns[name], missing, bad, note = self._column(name, name in texts, name in dates)
             if name in dates and all((found := self.dates(other)) and found.clock for other in dates):  # none has a day
-                moved, note = past_midnight(columns[name], self.options.midnight)
+                moved, passing = self._past_midnight(columns[name], series)
                 if len(dates) == 1:
                     columns[name] = moved
-                elif note or self.options.midnight:
-                    note = "several columns of times are read as of one day; add their dates if they pass midnight"
+                elif passing or self.options.midnight:
+                    passing = "several columns of times are read as of one day; add their dates if they pass midnight"
+                note = "; ".join(filter(None, [note, passing]))
+            if place in self._durations:
+                note = "durations are read as seconds"
             if (bad & keep).any() and not skip:
                 wanted = "a date" if name in dates else "a finite number"
                 expected = f"{wanted}; --missing declares a mark of missing values, and {_SKIP}"
@@ -306,6 +353,17 @@ class Table:
             content += f"; not used: {listed(unused, 6)}"
         reading = Reading(self.file, ", ".join(form), content, tuple(places), len(rows), left_out, tuple(said))
         return Selection(columns if keep.all() else {name: a[rows] for name, a in columns.items()}, rows, reading)
+
+    def _past_midnight(self, times: np.ndarray, series: np.ndarray | None) -> tuple[np.ndarray, str]:
+        if series is None and self.options.block == "all":
+            series = self.numbers(self.names[-1])
+        if series is None:
+            return past_midnight(times, self.options.midnight)
+        moved, said, codes = times.copy(), "", np.unique(series, return_inverse=True)[1]
+        for rows in np.split(np.argsort(codes, kind="stable"), np.cumsum(np.bincount(codes))[:-1]):
+            moved[rows], note = past_midnight(times[rows], self.options.midnight)
+            said = said or note
+        return moved, said
 
     def _column(self, name: str, text: bool, date: bool) -> tuple[np.ndarray, np.ndarray, np.ndarray, str]:
         """The values of a column, which of them are missing, which are faulty, and a note."""

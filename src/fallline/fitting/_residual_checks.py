@@ -181,7 +181,8 @@ class Checks:
     def __post_init__(self) -> None:
         self._patterns = [_Pattern(series, self.min_variance) for series in self.series if series.values.shape[1] > 2]
         self._freedom = freedom = np.maximum(self.points - self.parameters, 1)
-        has_residuals = self.squares > _EXACT * self.constant + 1e-28 * self.size
+        is_constant = self.constant < 1e-28 * self.size
+        has_residuals = self.squares > _EXACT * np.where(is_constant, self.size, self.constant) + 1e-28 * self.size
         self._is_worse = has_residuals & (self.squares > self.constant * (1 + 1e-6))
         self._is_too_large = np.zeros(len(freedom), bool)
         # Fitting noise gains about 2 log n variances by the choice of a position, and one or two for each parameter.
@@ -201,7 +202,9 @@ class Checks:
         """That of one fit."""
         warnings = []
         if self._is_worse[row]:
-            warnings.append("the fit is worse than a constant: the model does not describe the data from this start")
+            warnings.append(
+                "the fit is worse than a constant: the model does not suit the data, or this is a local minimum"
+            )
         elif self._has_pattern[row]:
             pattern = next(pattern for pattern in self._patterns if pattern.is_poor[row])
             warnings.append(f"{pattern.in_words(row)}: {_ADVICE}")

@@ -37,7 +37,8 @@ class Formula:
         """The formula with a number or a tree in the place of a name."""
         tree = _substituted(self.tree, name, value)
         terms = tuple((text, _substituted(term, name, value)) for text, term in self.terms)
-        return Formula(self.text, tree, names_in(tree), terms)
+        names = (new for old in self.names for new in (names_in(value) if old == name else [old]))
+        return Formula(self.text, tree, tuple(dict.fromkeys(names)), terms)
 
     def linear(self, names: Sequence[str]) -> list[str]:
         """Some of these names in which together the formula is linear: `a` and `c` of `a*exp(-b*x) + c`."""
@@ -72,8 +73,7 @@ def parse(text: str, columns: Sequence[str] = (), parameters: Collection[str] = 
     **Raises:** `InputError` for text that is no formula or has two readings, and for unknown functions.
     """
     text = unicodedata.normalize("NFC", text).strip()
-    tree, terms = read_terms(text, columns, parameters)
-    return Formula(text, tree, names_in(tree), tuple(terms))
+    return Formula(text, *read_terms(text, columns, parameters))
 
 
 def _substituted(tree: Tree, name: str, value: Tree) -> Tree:

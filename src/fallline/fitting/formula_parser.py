@@ -30,8 +30,10 @@ def read_tree(text: str, columns: Sequence[str], parameters: Collection[str]) ->
     return read_terms(text, columns, parameters)[0]
 
 
-def read_terms(text: str, columns: Sequence[str], parameters: Collection[str]) -> tuple[Tree, list[tuple[str, Tree]]]:
-    """The tree of a formula without `=`, and the text and the tree of each term of its outermost sum."""
+def read_terms(
+    text: str, columns: Sequence[str], parameters: Collection[str]
+) -> tuple[Tree, tuple[str, ...], tuple[tuple[str, Tree], ...]]:
+    """The tree of a formula without `=`, its names as they were typed, and the text and the tree of each term."""
     parser = _Parser(text, columns, parameters)
     try:
         tree = parser.whole()
@@ -40,7 +42,7 @@ def read_terms(text: str, columns: Sequence[str], parameters: Collection[str]) -
             tree = parser.whole()
     except RecursionError:
         raise InputError(ARGUMENT, f"{len(text)} characters", "a formula with fewer brackets in each other") from None
-    return tree, parser.terms
+    return tree, tuple(dict.fromkeys(parser.names)), tuple(parser.terms)
 
 
 class _Parser:
@@ -50,6 +52,7 @@ class _Parser:
         self.text, self.tokens, self.at = text, tokenize(text, columns), 0
         self.columns, self.parameters, self.euler = spellings(columns), parameters, euler
         self.free: list[str] = []  # each use of a name that is neither a column nor a declared parameter
+        self.names: list[str] = []  # in the order of the text, which the tree of a shape does not keep
         self.powers_of_e: list[Tree] = []
         self.terms: list[tuple[str, Tree]] = []  # of the sum that was read last, which in the end is the outermost
         self.exponent_end = -1  # the token after the last exponent that stood without brackets
@@ -177,7 +180,9 @@ class _Parser:
                 near = difflib.get_close_matches(token.text.lower(), known, n=1)
                 hint = f" (did you mean {near[0]}?)" if near else ""
                 raise self.error(f"an operator before the bracket, or one of the functions {', '.join(known)}{hint}")
-        return self.name()
+        tree = self.name()
+        self.names += [tree] if isinstance(tree, str) else []
+        return tree
 
     def takes_imaginary_unit(self) -> bool:
         """Read the j of `2j`, unless it is a column or a declared parameter."""

@@ -3,23 +3,22 @@
 from __future__ import annotations
 
 import textwrap
-from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 import jax
 import matplotlib.pyplot as plt
 import numpy as np
-from matplotlib.axes import Axes
 
+from ._term_lines import draw_terms
 from .data_sets import Reader
 
 if TYPE_CHECKING:
     from .result import Curve, Fit
 
-__all__ = ["draw_terms", "plot_fit"]
+__all__ = ["plot_fit"]
 
 _LINE, _MOST_POINTS, _MOST_LABELS = 1000, 5000, 10
-_LONGEST_LABEL, _TITLE_WIDTH = 36, 70  # characters
+_TITLE_WIDTH = 70  # characters
 
 
 def plot_fit(fit: Fit, reader: Reader, ax: Any = None) -> Any:
@@ -40,24 +39,6 @@ def plot_fit(fit: Fit, reader: Reader, ax: Any = None) -> Any:
         for text in ax.legend(lines, [str(curve.label) for curve in fit.curves]).get_texts():
             text.set_parse_math(False)
     return ax.figure
-
-
-def draw_terms(ax: Axes, x: np.ndarray, terms: Mapping[str, np.ndarray], data_range: tuple[float, float]) -> None:
-    """The terms of a sum as dashed lines with a legend. They widen the axis by at most twice the range of the data."""
-    if len(terms) < 2:
-        return
-    lines = [
-        ax.plot(x, values, "--", color=f"C{1 + i % 9}", linewidth=1, gid="term", zorder=1.5)[0]
-        for i, values in enumerate(terms.values())
-    ]
-    (low, high), (bottom, top) = data_range, ax.get_ylim()
-    if high > low and (bottom < low - 2.2 * (high - low) or top > high + 2.2 * (high - low)):
-        ax.set_ylim(low - 0.05 * (high - low), high + 0.05 * (high - low))
-    if len(terms) <= _MOST_LABELS:
-        labels = [text if len(text) <= _LONGEST_LABEL else f"{text[: _LONGEST_LABEL - 1]}…" for text in terms]
-        legend = ax.legend(lines, [f" {label}" for label in labels], fontsize="x-small", framealpha=0.6)
-        for text in legend.get_texts():
-            text.set_parse_math(False)
 
 
 def _draw(fit: Fit, curve: Curve, reader: Reader, ax: Any, below: Any, color: str) -> bool:

@@ -31,9 +31,10 @@ __all__ = ["Task", "fit_one", "hosted_fit", "is_better", "problem_in_units", "se
 _FINISHED = 4  # distinct ends of the search that the default solver finishes and certifies
 _SAME = 1e-4  # values of the search that differ by less than this part belong to the same curve
 _FAR_WORSE = 3  # times the least value of the search; no finish makes the best of such an end
-_MAX_COMPILED = 8  # parameters of a formula; the Hessian of six peaks takes five seconds to compile
+_MAX_COMPILED = 7  # parameters of a formula; the Hessian of six peaks takes five seconds to compile
 _MAX_DIFFERENCED = 20_000  # points up to which the differences of such a formula take less
 _KINKS = {"abs", "maximum", "minimum"}  # which the default solver relaxes if it can trace them
+_SIMILAR_SCALE = 3  # ratio of two scales of a robust loss
 _EXTREME = 200  # binary exponent
 _ROUGH_STEPS = 100  # after which a run goes on only if it is the best
 
@@ -153,7 +154,10 @@ def fit_one(task: Task, data: DataSet, progress: bool | str = False) -> Fit:
         return _fit(task, data, progress)
 
     def fit_at(scale: float, before: Fit | None) -> Fit:
-        again = task if before is None else dataclasses.replace(task, start=before.values)
+        again = task
+        if before is not None:  # a similar scale has the same minima
+            is_similar = abs(np.log(scale / (before.loss_scale or scale))) < np.log(_SIMILAR_SCALE)
+            again = dataclasses.replace(task, start=before.values, is_local=task.is_local or is_similar)
         found = _fit(again, at_scale(data, scale), progress)
         if before is not None and found.search.tried == 1:
             found.search = before.search

@@ -36,6 +36,7 @@ _DRAWS, _ROUNDS, _REDRAWS = 64, 6, 32  # for each group
 _STEPS = 60
 _MAX_JOINT = 5  # nonlinear parameters of a sum for which joint draws are worth their time even if the fit is good
 _WORK = 4e7  # evaluations at one point after which no stage begins: about three seconds for a sum of six peaks
+_MAX_ATTEMPTS = 12  # of the last stage
 _CHEAP = 2000  # work of one evaluation up to which all draws are made
 _QUANTILES = 256  # of the draws of a parameter, which map it to the unit interval
 
@@ -140,9 +141,13 @@ class _Search:
         if pursuit is None or len(self.nonlinear) <= _MAX_JOINT or not all(term.linear for term in pursuit.terms):
             groups = self.groups if pursuit is None or self._is_suspect() else self.groups // 2
             self._refine(self._explored(groups, 0.0 if self.draws.has_units else 0.05))
-        # With one or two parameters, a fit that stays poor is nearly always the fault of the model.
-        for attempt in range(min(2 * len(self.unknown) - 1, 12)):
-            if effort.work > max_work or not self._is_suspect():
+        # With few parameters, a fit that stays poor is nearly always the fault of the model.
+        patience, least, last_gain = max(len(self.unknown) - 1, 1), self._best().value, -1
+        for attempt in range(_MAX_ATTEMPTS):
+            if self._best().value < least * (1 - GAIN):
+                least, last_gain = self._best().value, attempt - 1
+            is_settled = attempt - last_gain > patience and np.isfinite(least)
+            if effort.work > max_work or is_settled or not self._is_suspect():
                 break
             if effort.limit is not None:
                 effort.limit.limit *= 4

@@ -12,19 +12,20 @@ import numpy as np
 from jaxtyping import Float
 
 from ..core.records import environment, in_words, write_json
+from ..fitting._term_lines import draw_terms
 from ..problems.instance import Output
 from .figures import INK, MOST_DRAWN, literal, new_figure, to_svg
 from .outputs import write_outputs
 from .page import Section, what_was_read, write_page
 
-__all__ = ["Picture", "line_over", "write_fit"]
+__all__ = ["Picture", "decades", "line_over", "write_fit"]
 
 Numbers = Float[np.ndarray, " n"]
 
 _POINTS = 500  # of the drawn curve
 
 
-def _decades(values: Numbers) -> tuple[float, float] | None:
+def decades(values: Numbers) -> tuple[float, float] | None:
     """The least and the largest positive value, if they span decades and a linear axis would crowd most near zero."""
     positive = np.unique(values[values > 0])
     if values.min() < 0 or len(positive) < 4:
@@ -35,7 +36,7 @@ def _decades(values: Numbers) -> tuple[float, float] | None:
 
 def line_over(x: Numbers) -> Numbers:
     """Points for a curve over the range of `x`, evenly spaced on the axis that it gets."""
-    ends = _decades(x)
+    ends = decades(x)
     if ends is None:
         return np.linspace(x.min(), x.max(), _POINTS)
     return np.union1d(np.geomspace(*ends, _POINTS), np.linspace(x.min(), ends[0], 20))
@@ -43,7 +44,10 @@ def line_over(x: Numbers) -> Numbers:
 
 @dataclasses.dataclass(frozen=True)
 class Picture:
-    """What is drawn of a fit: the data over `x`, and the curve with half the width of its band over `line`."""
+    """What is drawn of a fit: the data over `x`, and the curve with half the width of its band over `line`.
+
+    `terms` are those of the formula's sum over `line`, by their text.
+    """
 
     labels: tuple[str, str]
     x: Numbers
@@ -53,6 +57,7 @@ class Picture:
     line: Numbers
     curve: Numbers
     band: Numbers | None
+    terms: Mapping[str, Numbers] = dataclasses.field(default_factory=dict)
 
     def draw(self) -> str:
         """The data with the curve, and below them the residuals."""
@@ -62,7 +67,7 @@ class Picture:
         dots: dict[str, Any] = {"fmt": "o", "color": INK[0], "markersize": size, "elinewidth": 0.8, "linewidth": 0}
         dots["rasterized"] = len(self.x) > MOST_DRAWN
         sigma = None if dots["rasterized"] else self.sigma  # so many bars would hide each other
-        if (ends := _decades(self.x)) and self.x.min() > 0:
+        if (ends := decades(self.x)) and self.x.min() > 0:
             above.set_xscale("log")
         elif ends:  # a dose of 0 gets a place beside the decades
             above.set_xscale("symlog", linthresh=10 ** np.floor(np.log10(ends[0])))
@@ -71,7 +76,9 @@ class Picture:
             low, high = self.curve - self.band, self.curve + self.band
             above.fill_between(self.line, low, high, color=INK[1], alpha=0.35, linewidth=0, label="95% band")
         above.plot(self.line, self.curve, color=INK[1], linewidth=1.5, label="fit", zorder=3)
-        if self.targets.min() > 0 and (ends := _decades(self.targets)):
+        if terms_legend := draw_terms(above, self.line, self.terms, (self.targets.min(), self.targets.max())):
+            above.add_artist(terms_legend)
+        if self.targets.min() > 0 and (ends := decades(self.targets)):
             above.set_ylim(ends[0] / 2, ends[1] * 2)
             above.set_yscale("log")
         above.set_ylabel(literal(self.labels[1]))
@@ -113,13 +120,18 @@ def write_fit(
     minima = [(f"R² {other['R²']:.3g}", in_words(other["parameters"], 3)) for other in about["other minima"]]
     others = Section("Other minima", text="Where a fit from another start may end.", table=minima)
     files = [(name, output.description) for name, output in outputs.items()]
-    versions = environment()
+    versions, warnings = environment(), about.get("warnings")
     packages = ", ".join(f"{name} {version}" for name, version in versions["versions"].items())
     write_page(
         folder / "index.html",
         title=about["formula"],
         lead=f"{about['verdict'][0].upper()}{about['verdict'][1:]}. {search}",
         sections=[
+            *(
+                [Section("Warnings", text=" ".join(f"{said[0].upper()}{said[1:]}." for said in warnings))]
+                if warnings
+                else []
+            ),
             Section("Parameters", table=parameters),
             Section("Data and curve", figures=[(drawn, f"{caption}; below, what the curve leaves of the data.")]),
             Section("How good it is", table=[*measures, *counts]),

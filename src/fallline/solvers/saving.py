@@ -20,7 +20,7 @@ from ..core.status import Status
 from ..core.sweep import Sweep
 from .covariance import Uncertainty
 
-__all__ = ["load", "save"]
+__all__ = ["decode", "encode", "file_of", "load", "save"]
 
 _RECORDS = {cls.__name__: cls for cls in (Certificate, Proof, Solution, Status, Sweep, Uncertainty)}
 _PLAIN = (bool, int, float, str)
@@ -47,9 +47,9 @@ def save(path: str | Path, solution: Solution) -> None:
     """
     if not isinstance(solution, Solution):
         raise InputError("solution", type(solution).__name__, "a Solution")
-    file = _file(path)
+    file = file_of(path)
     arrays: list[np.ndarray] = []
-    fields = _encode(dataclasses.replace(solution, state=None, aux=None), arrays)
+    fields = encode(dataclasses.replace(solution, state=None, aux=None), arrays)
     try:
         write_arrays(file, arrays, {"kind": _KIND, "fields": fields})
     except OSError as error:
@@ -76,23 +76,24 @@ def load(path: str | Path) -> Solution:
 
     ```
     """
-    arrays, about = read_arrays(_file(path))
+    arrays, about = read_arrays(file_of(path))
     if about.get("kind") != _KIND:
         raise InputError("path", os.fspath(path), "a file written by save")
     with decoding(Path(path)):
-        solution = _decode(about["fields"], list(arrays.values()))
+        solution = decode(about["fields"], list(arrays.values()))
         require(isinstance(solution, Solution), "a solution")
         str(solution)  # reads most fields, so that one of a wrong type fails here and not in the user's code
     return solution
 
 
-def _file(path: Any) -> Path:
+def file_of(path: Any) -> Path:
+    """The file that an argument `path` names."""
     if not isinstance(path, str | os.PathLike) or not str(path):
         raise InputError("path", repr(path), "the name of a file")
     return Path(path)
 
 
-def _encode(value: Any, arrays: list[np.ndarray]) -> Any:
+def encode(value: Any, arrays: list[np.ndarray]) -> Any:
     """The value in terms of JSON; its arrays are appended to `arrays`."""
     if isinstance(value, Verdict):
         return {"Verdict": str(value)}
@@ -102,19 +103,20 @@ def _encode(value: Any, arrays: list[np.ndarray]) -> Any:
         arrays.append(np.asarray(value))
         return {"array": len(arrays) - 1}
     if type(value) is dict and all(isinstance(name, str) for name in value):
-        return {"dict": {name: _encode(item, arrays) for name, item in value.items()}}
+        return {"dict": {name: encode(item, arrays) for name, item in value.items()}}
     if type(value) in (list, tuple):
-        return {type(value).__name__: [_encode(item, arrays) for item in value]}
+        return {type(value).__name__: [encode(item, arrays) for item in value]}
     if isinstance(value, Calls):
-        return {"Calls": _encode(value.counts, arrays)}
+        return {"Calls": encode(value.counts, arrays)}
     if isinstance(value, Certificate | Proof | Solution | Status | Uncertainty):
         fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
         fields.pop("profiler", None)  # of an `Uncertainty`: the user's function is not stored
-        return {type(value).__name__: {name: _encode(item, arrays) for name, item in fields.items()}}
+        return {type(value).__name__: {name: encode(item, arrays) for name, item in fields.items()}}
     raise InputError("solution", f"a point with a {type(value).__name__}", "arrays in dictionaries, lists and tuples")
 
 
-def _decode(value: Any, arrays: list[np.ndarray]) -> Any:
+def decode(value: Any, arrays: list[np.ndarray]) -> Any:
+    """The inverse of `encode`."""
     if not isinstance(value, dict):
         return value
     ((kind, content),) = value.items()
@@ -124,11 +126,11 @@ def _decode(value: Any, arrays: list[np.ndarray]) -> Any:
     if kind == "Verdict":
         return Verdict(content)
     if kind == "Calls":
-        return Calls(**_decode(content, arrays))
+        return Calls(**decode(content, arrays))
     if kind in ("list", "tuple"):
-        items = [_decode(item, arrays) for item in content]
+        items = [decode(item, arrays) for item in content]
         return items if kind == "list" else tuple(items)
-    fields = {name: _decode(item, arrays) for name, item in content.items()}
+    fields = {name: decode(item, arrays) for name, item in content.items()}
     if kind == "dict":
         return fields
     known = {field.name for field in dataclasses.fields(_RECORDS[kind])}  # another version may have had more

@@ -32,6 +32,7 @@ class _Effort:
     work: float = 0.0
     overhead: float = _CALL_COST
     limit: CallLimit | None = None
+    broadcasts: bool = True  # whether the model takes parameters of different shapes
 
 
 class Curves:
@@ -107,6 +108,8 @@ class Curves:
             if np.allclose(found, expected, rtol=1e-9, atol=0, equal_nan=True):
                 self._is_pointwise, self.is_vectorized = True, is_vectorized
                 self._misfit = self._at(np.arange(self.count))._misfit
+                table = sample.table(np.stack([trials, trials[::-1]], axis=1))[:, 0]
+                self.effort.broadcasts &= np.allclose(table, expected, rtol=1e-9, atol=0, equal_nan=True)
                 return
 
     @property
@@ -137,6 +140,32 @@ class Curves:
                 continue
         found = found.reshape(len(points), self.parts * self.count)
         return found if len(self.weights) == 1 else found * self.weights
+
+    def table(self, points: np.ndarray) -> np.ndarray:
+        """The residuals for a table of points of shape (m, r, parameters), in the shape (m, r, residuals).
+
+        A parameter that is constant along an axis of the table is passed without it. By broadcasting, the model then
+        computes a term only as often as its own parameters change.
+        """
+        count, width, size = points.shape
+        if self.is_vectorized and not self._pads and self.effort.broadcasts and count:
+            found = np.empty((count, width, self.parts, self.count))
+            changes_down, changes_across = np.ptp(points, axis=0).any(axis=0), np.ptp(points, axis=1).any(axis=0)
+            step = max(1, 2 * _BLOCK // (self.count * width))
+            try:
+                for first in range(0, count, step):
+                    block = points[first : first + step]
+                    shapes = zip(np.where(changes_down, len(block), 1), np.where(changes_across, width, 1), strict=True)
+                    values = self._misfit([block[:m, :r, i, None] for i, (m, r) in enumerate(shapes)])
+                    for part, take in enumerate((np.real, np.imag)[: self.parts]):
+                        found[first : first + step, :, part] = take(values)
+            except Exception:  # such as from `+=` on the smaller array
+                self.effort.broadcasts = False
+            else:
+                self.effort.work += count * width * self.cost / 2  # about what broadcasting leaves
+                found = found.reshape(count, width, -1)
+                return found if len(self.weights) == 1 else found * self.weights
+        return self(points.reshape(count * width, size)).reshape(count, width, self.parts * self.count)
 
     def _limited(self, misfit: Callable[[np.ndarray], np.ndarray], point: np.ndarray) -> np.ndarray:
         if (limit := self.effort.limit) is None:

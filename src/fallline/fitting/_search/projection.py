@@ -19,6 +19,7 @@ __all__ = ["Projected", "Projection", "bounded_least_squares"]
 
 _LARGE = 1e80  # step of a linear parameter, so that the targets do not swallow a column as small as exp(−k·year)
 _REWEIGHTINGS = 3  # enough to rank candidates; the default solver finishes the best
+_GROUP = 5  # parameters whose differences are taken in one call
 _NUMBERS = 1_000_000  # of the design matrices that are in memory at once
 
 
@@ -64,11 +65,10 @@ class Projection:
 
     def linearized(self, points: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """The residuals where the linear parameters are 0, and the derivatives by these, of shape (m, k, n)."""
-        count, k = len(points), len(self.linear)
+        k = len(self.linear)
         moved = np.repeat(points[:, None], k + 1, axis=1)
         moved[:, :, self.linear] = _LARGE * np.eye(k + 1, k, -1)
-        found = self.curves(moved.reshape(count * (k + 1), points.shape[1]))
-        found = found.reshape(count, k + 1, found.shape[1])
+        found = self.curves.table(moved)
         return found[:, 0], (found[:, 1:] - found[:, :1]) / _LARGE
 
     def __call__(self, points: np.ndarray) -> Projected:
@@ -106,10 +106,14 @@ class Projection:
         sizes = np.where((low <= x) & (x <= high), np.clip(high - low, 1e-5 * sizes, sizes), sizes)
         steps = np.where(x + 2e-8 * sizes <= self.upper[moving], 2e-8 * sizes, -2e-8 * sizes)
         steps = (x + steps) - x
-        points = np.repeat(at.points[:, None], q + 1, axis=1)
-        points[:, :, moving] += np.eye(q + 1, q, -1) * steps[:, None]
-        found = self.curves(points.reshape(count * (q + 1), -1)).reshape(count, q + 1, -1)
-        return (found[:, 1:] - found[:, :1]) / steps[..., None]
+        slopes = np.empty((count, q, at.residuals.shape[1]))
+        # A few at a time, so that the terms of the other parameters are computed once.
+        for group in np.array_split(np.arange(q), max(q // _GROUP, 1) if self.curves.is_vectorized else 1):
+            points = np.repeat(at.points[:, None], len(group) + 1, axis=1)
+            points[:, 1 + np.arange(len(group)), np.array(moving, int)[group]] += steps[:, group]
+            found = self.curves.table(points)
+            slopes[:, group] = (found[:, 1:] - found[:, :1]) / steps[:, group, None]
+        return slopes
 
     def refined(
         self, points: np.ndarray, moving: list[int], steps: int, tolerance: float

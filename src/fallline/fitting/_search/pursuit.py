@@ -22,7 +22,8 @@ __all__ = ["GAIN", "POLISH_STEPS", "End", "Pursuit"]
 
 _CANDIDATES = 192  # for each placement, of which three quarters are at features
 _REFINED = 3  # of them, each from another feature
-_STEPS, _TOLERANCE = 25, 1e-5  # of a refinement, which has only to tell minima apart
+_FIRST_STEPS, _PROMISING = 5, 1.2  # after so many steps only those within this factor of the best go on
+_STEPS, _TOLERANCE = 20, 1e-5  # of a refinement, which has only to tell minima apart
 POLISH_STEPS = 2  # on all points, from the minimum of a sample
 GAIN = 1e-4  # relative decrease that counts as another minimum
 
@@ -123,7 +124,9 @@ class Pursuit:
         order = np.argsort(_scores(sample.solving(term.linear), candidates, basis), kind="stable")
         firsts = np.sort(np.unique(kinds[order], return_index=True)[1])[:_REFINED]
         moving = sorted({*settled, *term.nonlinear})
-        points, values = sample.refined(candidates[order[firsts]], moving, _STEPS, _TOLERANCE)
+        points, values = sample.refined(candidates[order[firsts]], moving, _FIRST_STEPS, _TOLERANCE)
+        goes_on = values <= _PROMISING * values.min()
+        points[goes_on], values[goes_on] = sample.refined(points[goes_on], moving, _STEPS, _TOLERANCE)
         if len(columns) < len(trust):
             points, values = whole.best(points)
             best = np.argmin(values, keepdims=True)

@@ -15,6 +15,7 @@ __all__ = ["plainest"]
 _NEIGHBORS = 3  # to each side of a parameter, among which those of the same term are looked for
 
 
+@np.errstate(all="ignore")
 def plainest(
     curve: Callable[[np.ndarray], np.ndarray],
     point: np.ndarray,
