@@ -10,7 +10,7 @@ import pytest
 
 import fallline as fl
 from fallline import distributed as fd
-from fallline.core import _row_blocks, execution, pacing, progress
+from fallline.core import _row_blocks, execution, pacing, progress, run_identity
 from fallline.core.tracing._convolutions import with_fast_convolutions
 from fallline.federated.clients import Clients, pooled_rows
 
@@ -83,6 +83,25 @@ def test_a_mean_of_blocks_weighs_the_last_rows():
     assert _row_blocks.mean_of_blocks(lambda part: jnp.mean(part**2) + 1, rows, 4) == pytest.approx(36)
 
 
+@pytest.mark.parametrize("labels", [np.arange(1000) // 100, np.arange(1000) % 10, np.arange(1013) // 102])
+def test_every_block_has_all_classes_however_the_rows_are_sorted(labels):
+    """A loss that centers its batch, as batch normalization does, would be 0 on a block of one class."""
+
+    def losses(w, labels):
+        return w * (labels - labels.mean()) ** 2
+
+    @jax.jit
+    def passes(labels):
+        each = _row_blocks.losses_in_blocks(lambda part: losses(1.0, part), labels, 100)
+        mean = _row_blocks.mean_of_blocks(jnp.var, labels, 100)
+        in_order = _row_blocks.losses_in_blocks(lambda part: part, jnp.arange(len(labels)), 100)
+        return (each.mean(), mean, *_row_blocks.gradient_in_blocks(losses, jnp.ones(()), labels, 100)), in_order
+
+    means, in_order = passes(np.float32(labels))
+    np.testing.assert_allclose(means, labels.var(), rtol=0.02)
+    np.testing.assert_array_equal(in_order, np.arange(len(labels)))
+
+
 def test_a_subsample_meets_every_class_of_periodic_labels():
     counts = np.bincount(np.asarray(_row_blocks.scattered_rows(2048, 65_536)) % 16, minlength=16)
     assert counts.min() > 100
@@ -135,6 +154,24 @@ def test_a_run_with_exact_records_continues_with_them(data, tmp_path):
     fl.minimize(problem, START, SGD, steps=every, key=0, every=every, checkpoint=tmp_path)
     run = fl.minimize(problem, START, SGD, steps=2 * every, key=0, checkpoint=tmp_path)
     np.testing.assert_allclose(run.history["value"][::2], [exact(START, *data)[0], run.value], rtol=1e-5)
+
+
+@pytest.mark.slow
+def test_a_checkpoint_from_before_the_blocks_continues_with_a_loss_that_couples_its_rows(data, tmp_path, monkeypatch):
+    def run(steps):
+        def centered(w, batch):
+            return squares(w, (batch[0], batch[1] - batch[1].mean()))
+
+        problem = fl.FiniteSum(centered, (data[0][:64, :2], data[1][:64]), batch_size=4)
+        return fl.minimize(problem, START[:2], SGD, steps=steps, key=0, checkpoint=tmp_path)
+
+    with monkeypatch.context() as earlier:
+        earlier.setattr(run_identity, "_software", lambda: {"fallline": "0.2.0"})
+        begun = run(16)
+    monkeypatch.setattr(_row_blocks, "_BLOCK_ENTRIES", 1)  # blocks of one minibatch
+    resumed = run(32)
+    assert resumed.steps == 32
+    np.testing.assert_array_equal(resumed.history["value"][:2], begun.history["value"])
 
 
 def test_a_stationary_subsample_is_no_convergence(data):

@@ -114,6 +114,17 @@ def test_running_statistics_are_averaged_or_stay_local():
         ff.train(normalized, start, SITES, fd.diff2())
 
 
+def test_a_client_whose_rows_are_sorted_is_normalized_over_all_of_them():
+    rows = np.linspace(0, 1, 1000, dtype=np.float32)[:, None]
+
+    def error(model, rows):
+        return (model(rows) - (rows - 0.5) * 12**0.5)[:, 0] ** 2
+
+    start = nnx.BatchNorm(1, rngs=nnx.Rngs(0))
+    fit = ff.train(error, start, [rows], ff.fed_avg(0.01, local_steps=1), rounds=1, held_out=0)
+    assert fit.history["value"][0] < 0.01  # on consecutive rows it is 1.5
+
+
 def test_the_state_of_an_equinox_model_is_no_parameter_and_comes_back():
     def loss(point, rows):
         out, state = jax.vmap(point[0], (0, None), (0, None), axis_name="batch")(rows, point[1])

@@ -1,10 +1,13 @@
 """Passes over a large data set in blocks of rows, so that their memory does not grow with the number of rows.
 
 Only problems with a batch size are divided: their users have declared that the loss takes any subset of the rows.
+Like a minibatch, each block has rows from all over the data. Consecutive rows may all be of one class, on which batch
+normalization gives losses that say nothing about the model.
 """
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Callable
 
@@ -64,13 +67,20 @@ def scattered_rows(count: int, rows: int | Int[Array, "*lead 1"]) -> Int[Array, 
     return jnp.minimum((fractions * rows).astype(jnp.int32), rows - 1)
 
 
-def _block(data: PyTree, first: Int[Array, ""], block: int) -> PyTree:
-    return jax.tree.map(lambda a: jax.lax.dynamic_slice_in_dim(a, first, block), data)
+def _stride(rows: int) -> int:
+    """A number near `rows` over the golden ratio whose multiples modulo `rows` meet every row once."""
+    return next(n for n in itertools.count(rows * _GOLDEN_STEP // 2**32) if math.gcd(n, rows) == 1)
 
 
-def _first_rows(rows: int, block: int) -> Int[Array, " blocks"]:
-    """First row of each block. The last block overlaps the one before it, so that all have one shape."""
-    return jnp.minimum(jnp.arange(0, rows, block), rows - block)
+def _multiples(stride: int, rows: int, block: int) -> Int[Array, "blocks block"]:
+    """0, 1, 2, … times `stride` modulo `rows`, in whole blocks. The last block is filled up with the first numbers."""
+    # The products need 64 bits, so they are taken on the host.
+    firsts, offsets = (np.int32(k * stride % rows) for k in (np.arange(0, rows, block), np.arange(block)))
+    return jnp.add(jnp.asarray(firsts)[:, None] - rows, offsets) % rows
+
+
+def _taken(data: PyTree, places: Int[Array, " block"]) -> PyTree:
+    return jax.tree.map(lambda a: jnp.take(a, places, axis=0, mode="clip"), data)
 
 
 def losses_in_blocks(losses: Callable[[PyTree], Array], data: PyTree, block: int) -> Float[Array, " rows"]:
@@ -78,10 +88,11 @@ def losses_in_blocks(losses: Callable[[PyTree], Array], data: PyTree, block: int
     rows = row_count(data)
     if rows <= block:
         return losses(data)
-    of_block = jax.checkpoint(lambda first: losses(_block(data, first, block)), prevent_cse=False)
-    stacked = with_fast_convolutions(jax.lax.map)(of_block, _first_rows(rows, block))
-    overlap = -rows % block
-    return jnp.concatenate([stacked[:-1].ravel(), stacked[-1, overlap:]])
+    stride = _stride(rows)
+    of_block = jax.checkpoint(lambda places: losses(_taken(data, places)), prevent_cse=False)
+    stacked = with_fast_convolutions(jax.lax.map)(of_block, _multiples(stride, rows, block))
+    positions = _multiples(pow(stride, -1, rows), rows, block).ravel()[:rows]
+    return _taken(stacked.ravel(), positions)
 
 
 @with_fast_convolutions
@@ -91,18 +102,19 @@ def gradient_in_blocks(
     """Mean of `losses(x, data)` and its gradient, conjugated for complex leaves, by one pass over several blocks."""
     rows = row_count(data)
 
-    def add_block(total: PyTree, bounds: tuple[Array, Array]) -> tuple[PyTree, Array]:
-        first, first_new = bounds
-        is_new = first + jnp.arange(block) >= first_new
+    def add_block(total: PyTree, item: tuple[Array, Array]) -> tuple[PyTree, Array]:
+        places, rows_before = item
+        is_new = rows_before + jnp.arange(block) < rows
 
         def block_mean(x: PyTree) -> Array:
-            return jnp.mean(jnp.where(is_new, losses(x, _block(data, first, block)), 0))
+            return jnp.mean(jnp.where(is_new, losses(x, _taken(data, places)), 0))
 
         value, gradient = jax.value_and_grad(block_mean)(x)
         return jax.tree.map(jnp.add, total, gradient), value
 
     zeros = jax.tree.map(lambda a: jnp.zeros(jnp.shape(a), jnp.promote_types(a.dtype, jnp.float32)), x)
-    total, values = jax.lax.scan(add_block, zeros, (_first_rows(rows, block), jnp.arange(0, rows, block)))
+    blocks = _multiples(_stride(rows), rows, block), jnp.arange(0, rows, block)
+    total, values = jax.lax.scan(add_block, zeros, blocks)
     weight = block / rows
     gradient = jax.tree.map(lambda g, a: jnp.conj(weight * g).astype(a.dtype), total, x)
     return jnp.sum(weight * values), gradient
@@ -114,8 +126,9 @@ def mean_of_blocks(mean: Callable[[PyTree], Array], data: PyTree, block: int) ->
     if rows <= block:
         return mean(data)
     whole, rest = divmod(rows, block)
-    of_block = jax.checkpoint(lambda first: mean(_block(data, first, block)), prevent_cse=False)
-    total = block / rows * jnp.sum(jax.lax.map(of_block, block * jnp.arange(whole)))
+    blocks = _multiples(_stride(rows), rows, block)
+    of_block = jax.checkpoint(lambda places: mean(_taken(data, places)), prevent_cse=False)
+    total = block / rows * jnp.sum(jax.lax.map(of_block, blocks[:whole]))
     if rest:
-        total += rest / rows * mean(jax.tree.map(lambda a: a[rows - rest :], data))
+        total += rest / rows * mean(_taken(data, blocks[whole, :rest]))
     return total

@@ -7,10 +7,12 @@ solver's `init` at the stored point.
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import functools
+import itertools
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NoReturn
 
 import jax
@@ -24,6 +26,7 @@ from .array_file import named
 from .chunk import Carry
 from .errors import InputError, warn
 from .history import History
+from .problem import Problem
 from .run_identity import difference, difference_without_data, has_same_start, is_proved, runs_only_optax
 from .saved_run import CODE, POINT, SavedRun, path_parts, restore
 from .setup import Setup
@@ -135,15 +138,31 @@ class Resumed:
 
     def _reproduces(self, stored: float, x: PyTree, scale: float) -> bool:
         """Whether the problem's first measure at `x` is `stored`, up to rounding in numbers of the size `scale`."""
-        leaves, static = Static.split(self._setup.problem)
-        first_measure = functools.partial(_first_measure, leaves, static=static, estimates=self._setup.plan.estimates)
-        value = float(first_measure(x))
+        return any(self._is_measured(stored, problem, x, scale) for problem in self._measured_problems())
+
+    def _measured_problems(self) -> Iterator[Problem]:
+        """The problem, and then the one that takes all rows at once, as releases up to 0.2 did for their records.
+
+        Their values differ if the loss couples its rows, as batch normalization does.
+        """
+        problem = self._setup.problem
+        yield problem
+        if vars(problem).get("batch_size") is not None and not self._setup.plan.estimates:
+            object.__setattr__(without_blocks := copy.copy(problem), "batch_size", None)
+            yield without_blocks
+
+    def _measure(self, problem: Problem, x: PyTree) -> float:
+        leaves, static = Static.split(problem)
+        return float(_first_measure(leaves, x, static=static, estimates=self._setup.plan.estimates))
+
+    def _is_measured(self, stored: float, problem: Problem, x: PyTree, scale: float) -> bool:
+        value = self._measure(problem, x)
         error, allowed = abs(value - stored), self._eps ** (2 / 3) * (abs(stored) + scale)
         if error <= allowed or not np.isfinite(stored):
             return True
         # Where terms cancel, rounding errors are larger: as large as the effect of rounding the point.
         nearby = (jax.tree.map(lambda a, k=k: a * (1 + k * self._eps), x) for k in (-4, 4))
-        noise = [abs(float(first_measure(point)) - value) for point in nearby]
+        noise = [abs(self._measure(problem, point) - value) for point in nearby]
         return error <= allowed + 10 * max((n for n in noise if np.isfinite(n)), default=0.0)
 
     @functools.cached_property
@@ -162,7 +181,10 @@ class Resumed:
         found = np.asarray(carry.rows, np.float64)[steps // every - 1, setup.plan.record.index(name)]
         first, stored = np.split(np.asarray(saved.history[name][: len(steps) + 1], np.float64), [1])
         allowed = _DRIFT * np.max(np.abs(stored - first)) + self._eps ** (2 / 3) * np.abs(stored)
-        return bool(np.all((np.abs(found - stored) <= allowed) | ~np.isfinite(stored)))
+        if np.all((np.abs(found - stored) <= allowed) | ~np.isfinite(stored)):
+            return True
+        others = itertools.islice(self._measured_problems(), 1, None)
+        return any(abs(self._measure(problem, carry.state.x) - stored[-1]) <= allowed[-1] for problem in others)
 
     def _fitted(self, fresh: Carry) -> tuple[dict[str, Any], list[str]]:
         """An array for each leaf of `fresh`, a carry at the stored point, and the names of the fields that are new."""

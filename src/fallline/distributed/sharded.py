@@ -262,12 +262,34 @@ class Sharded(Problem):
         return self.workers.spread(stage)(self.data, x)[1]
 
     def value_and_gradient(self, x: PyTree) -> tuple[Float[Array, ""], PyTree]:
+        if type(self) is Sharded and self.batch_size is not None and not self.workers.exact:
+            rows = self._rows_of_a_worker()
+            if self.rows_per_block(x, rows) < self.size:
+                return self._pass_in_turn(x, min(self.size, block_size(rows, x, self.batch_size)))
         return self._mean(x, None)
+
+    def _rows_of_a_worker(self) -> PyTree:
+        """The shapes and dtypes of one worker's data."""
+        return jax.eval_shape(lambda data: jax.tree.map(lambda a: a[0], data), self.data)
+
+    def _pass_in_turn(self, x: PyTree, block: int) -> tuple[Float[Array, ""], PyTree]:
+        """Value and gradient, one worker after another: in the same memory, long blocks are faster than many short."""
+
+        def stage(data: PyTree, x: PyTree) -> tuple[None, PyTree]:
+            def of_worker(number: Array) -> tuple[Array, PyTree]:
+                def losses(x: PyTree, places: Array) -> Array:
+                    return self._block_losses(x, jax.tree.map(lambda a: jnp.asarray(a)[number, places], data))
+
+                return gradient_in_blocks(losses, x, jnp.arange(self.size), block)
+
+            return None, self.workers.mean(jax.lax.map(of_worker, jnp.arange(self.workers.local)))
+
+        return self.workers.spread(stage)(self.data, x)[1]
 
     def subsample_for_records(self, x: PyTree) -> tuple[Problem, Calls] | None:
         if type(self) is not Sharded or self.batch_size is None:
             return None
-        count, row = self.workers.count, jax.eval_shape(lambda data: jax.tree.map(lambda a: a[0], data), self.data)
+        count, row = self.workers.count, self._rows_of_a_worker()
         if (total := subsample_size(count * self.size, count * self.rows_per_block(x, row))) is None:
             return None
 

@@ -169,6 +169,9 @@ class Clients(Sharded):
         turns = -(-total // (most if self.batch_size is None else min(most, self.rows_per_block(x, self.rows))))
         places = jnp.arange(total + -total % turns).reshape(turns, -1)
         owners = jnp.zeros(places.size, jnp.int32).at[self.data[0]].set(1).cumsum().reshape(turns, -1) - 1
+        if turns > 1 and self.batch_size is not None and has_statistics(self.rebuild):
+            # A client's rows may be sorted by class, which its batches are not.
+            places = jnp.lexsort((scattered_rows(places.size, total), owners.ravel())).reshape(turns, -1)
 
         def add(means: Array, turn: Any) -> tuple[Array, None]:  # one long sum of 32 bits would be off by percents
             losses = self.losses(x, self.rows_of((0,), turn[0])).astype(means.dtype)
