@@ -396,10 +396,10 @@ def test_a_bar_after_a_second_where_somebody_looks(capsys, monkeypatch):
     bar.update(1, "value 1")
     assert capsys.readouterr().err == ""
     bar._start -= 2
-    bar.update(4, "value 0.25")
+    bar.update(4, "value 0.25" + ", and more than fits in a line" * 9)
     bar.close()
     shown = capsys.readouterr().err
-    assert all(word in shown for word in ("sgd", "4/10", "value 0.25"))
+    assert all(word in shown for word in ("sgd", "4/10", "-:--:--", "value 0.25"))
 
 
 def test_the_bar_is_taken_down_when_a_callback_fails(each_step, monkeypatch):

@@ -104,10 +104,14 @@ class Bar:
             from rich.console import Console
             from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeRemainingColumn
             from rich.progress import Progress as RichProgress
+            from rich.table import Column
 
-            count, rest, said = MofNCompleteColumn(), TimeRemainingColumn(), TextColumn("{task.fields[words]}")
-            columns = (TextColumn("{task.description}"), BarColumn(), count, rest, said)
-            self._bar = RichProgress(*columns, console=Console(stderr=True), transient=True)
+            # The bar and the words share the width that the step and the time left do not need.
+            bar = BarColumn(bar_width=None, table_column=Column(ratio=1))
+            said = TextColumn("{task.fields[words]}", markup=False, table_column=Column(ratio=4, no_wrap=True))
+            label = TextColumn("{task.description}", markup=False)
+            columns = (label, bar, MofNCompleteColumn(), TimeRemainingColumn(), said)
+            self._bar = RichProgress(*columns, console=Console(stderr=True), transient=True, expand=True)
             self._bar.start()
             self._task = self._bar.add_task(self._label, total=self._steps, words="")
         self._bar.update(self._task, completed=step, words=words)
