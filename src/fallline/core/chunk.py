@@ -425,7 +425,7 @@ def _begin(leaves: list[Any], x: Any, *, static: Static, plan: Plan, capacity: i
     return start(problem, solver, settings, x, plan, capacity)
 
 
-compiled_start = QuickProgram(_begin, ("static", "plan", "capacity"))
+compiled_start = SizedProgram(_begin, ("static", "plan", "capacity"), runs_once=True)
 
 
 @with_fast_convolutions

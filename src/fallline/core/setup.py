@@ -13,11 +13,11 @@ from jaxtyping import PyTree
 
 from . import trees
 from .binding import check_needs
-from .chunk import Plan, Settings, start, state_measures
+from .chunk import Plan, Settings, state_measures
 from .errors import InputError, check_count, is_inside_jit, is_traced
 from .prepared import Prepared, prepare_problem
 from .problem import Problem
-from .solver import Solver, with_array_numbers
+from .solver import Solver, begin, with_array_numbers
 from .stopping import StoppingRule
 
 __all__ = ["Setup", "check_key", "check_rules", "prepare", "state_shapes", "with_estimates"]
@@ -196,7 +196,5 @@ def _check_record(setup: Setup) -> None:
 
 def state_shapes(setup: Setup) -> Any:
     """The solver's state as shapes and dtypes."""
-    plan = dataclasses.replace(setup.plan, record=())
-    return eqx.filter_eval_shape(
-        lambda parts, x: start(parts[0], parts[1], parts[2], x, plan, 1)[0].state, setup.parts, setup.x
-    )
+    key = setup.settings.key if setup.plan.random else None
+    return eqx.filter_eval_shape(begin, setup.solver, setup.problem, setup.x, key)
