@@ -39,6 +39,14 @@ def test_the_iterates_without_noise_which_end_with_the_budget(restart, clip, x64
     assert run.status.ending is Ending.BUDGET and run.steps == 11
 
 
+def test_the_differences_of_a_network_add_up_to_its_clipped_gradient():
+    """The gradient x has a norm above C₁ throughout, so each step has the length η C₁."""
+    problem = Clients(lambda x, rows: (jnp.sum(x[0] ** 2) + jnp.sum(x[1] ** 2)) / 2 + rows, [np.zeros(2)])
+    start = [np.full((50, 100), 0.1, np.float32)] * 2  # of norm 10
+    run = minimize(problem, start, silent(diff2(1.0, rounds=4, restart=4)), key=0)
+    np.testing.assert_allclose(run.x, 0.06, rtol=1e-4)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("noise_by", ["server", "clients"])
 @pytest.mark.parametrize("absent", [-1, 2])

@@ -60,8 +60,8 @@ def test_bad_input(word, arguments):
         epsilon_of(*arguments)
 
 
-@pytest.mark.parametrize("is_difference", [False, True])
-def test_dense_layers_are_clipped_by_their_factors(is_difference):
+@pytest.mark.parametrize(("is_difference", "clips_each"), [(False, False), (True, False), (True, True)])
+def test_dense_layers_are_clipped_by_their_factors(is_difference, clips_each):
     draw = np.random.default_rng(0)
     shapes = {"first": (70, 60), "second": (80, 60), "shared": (80, 80), "bias": (60,)}
     x = {name: np.float32(draw.normal(size=shape) / 8) for name, shape in shapes.items()}
@@ -73,14 +73,19 @@ def test_dense_layers_are_clipped_by_their_factors(is_difference):
         hidden = jnp.tanh(rows @ x["first"] + x["bias"]) @ x["second"].T
         return jnp.sum((jnp.tanh(hidden @ x["shared"]) @ x["shared"]) ** 2, axis=1)
 
-    def each(x):
-        found = jax.jit(jax.jacrev(lambda x: jax.vmap(losses, (None, 0))(x, np.delete(rows, 4, 0)[:, None])[:, 0]))(x)
-        return np.hstack([np.float64(a).reshape(8, -1) for a in jax.tree.leaves(found)])
+    jacobian = jax.jit(jax.jacrev(lambda x: jax.vmap(losses, (None, 0))(x, np.delete(rows, 4, 0)[:, None])[:, 0]))
 
-    gradients = each(x) - (each(minus) if is_difference else 0)
+    def each(x):
+        return np.hstack([np.float64(a).reshape(8, -1) for a in jax.tree.leaves(jacobian(x))])
+
+    pair = each(x), each(minus) if is_difference else 0
+    each_radius = float(np.median(np.linalg.norm(pair[0], axis=1))) if clips_each else None
+    if clips_each:
+        pair = [a * np.minimum(1, each_radius / np.linalg.norm(a, axis=1, keepdims=True)) for a in pair]
+    gradients = pair[0] - pair[1]
     norms = np.linalg.norm(gradients, axis=1)
     radius = float(np.median(norms))
-    found = jax.jit(lambda x: clipped_gradient(losses, x, rows, radius, minus=minus))(x)
+    found = jax.jit(lambda x: clipped_gradient(losses, x, rows, radius, minus=minus, each_radius=each_radius))(x)
     flat = np.concatenate([np.ravel(a) for a in jax.tree.leaves(found)])
     np.testing.assert_allclose(flat, np.minimum(1, radius / norms) @ gradients / 9, atol=1e-5 * radius)
     assert FactoredGradient(jax.grad(lambda x, row: losses(x, row)[0]), x, rows[:1]).size == 130 + 140 + 6400 + 60

@@ -34,7 +34,9 @@ is asked for. The privacy does not cover:
 
 Departures: the result is the last iterate. The accounting is exact for K = 1. The noise of the local steps is a
 reconstruction; they clip with C₂, and their ε assumes that the same client is chosen every time. The gradients of
-single examples count as `local_gradient`s, one for as many rows as a batch has.
+single examples count as `local_gradient`s, one for as many rows as a batch has. For a network of 10,000 or more
+parameters, both gradients of a difference are first clipped to C₁. That changes nothing under the paper's hypothesis
+G ≤ C₁, nor the privacy. But a network's gradients are far longer, and v would add their changes to clipped ones.
 
 Use it for tens of thousands of noisy examples and a small model, and try `restart=1` first: in our experiment DIFF2
 lowered the squared gradient norm by a sixth to a third, and its loss was no lower. Keep `difference_clip` above the
@@ -153,6 +155,10 @@ class Diff2(Federation):
     def _radius(self, x: PyTree, before: PyTree) -> Float[Array, ""]:
         return self.difference_clip * trees.norm(trees.flatten(x) - trees.flatten(before))
 
+    def _each_radius(self, x: PyTree) -> Float[Array, ""] | None:
+        """The norm to which the two gradients of a difference are clipped first; None if they are not."""
+        return self.clip if _is_network(x) else None
+
     def _moved(self, x: PyTree, v: Array, round_: Array) -> PyTree:
         return trees.unflatten(trees.flatten(x) - at_round(self.step_size, round_) * v, x)
 
@@ -166,7 +172,7 @@ class Diff2(Federation):
         kinds = (
             lambda: jnp.zeros_like(trees.flatten(x)),
             lambda: _clipped(client, batch, x, None, self.clip),
-            lambda: _clipped(client, batch, x, before, radius),
+            lambda: _clipped(client, batch, x, before, radius, self._each_radius(x)),
         )
         mean = jax.lax.switch(passes, kinds)
         if self.noise_by == "each":  # by its own account, whatever the server says
@@ -189,7 +195,8 @@ class Diff2(Federation):
             batch = Batch(problem.rows_of(client.own, places), weights, problem.dropout_key(drawing))
             radius = self._radius(y, before)
             deviation = (self.plan.of_local_steps * 2 * radius / size).astype(u.dtype)
-            u += _clipped(client, batch, y, before, radius) + deviation * jax.random.normal(noise, u.shape, u.dtype)
+            difference = _clipped(client, batch, y, before, radius, self._each_radius(y))
+            u += difference + deviation * jax.random.normal(noise, u.shape, u.dtype)
             return self._moved(y, u, client.round), y, u
 
         steps = (self.local_steps - 1) * (client.round < self.plan.rounds)
@@ -236,8 +243,7 @@ class Diff2(Federation):
 
     def public_step_size(self, problem: Sharded, x: PyTree) -> float | None:
         """For a network, the longest step whose noise leaves the weights intact."""
-        is_network = trees.flat_size(x) >= WIDE and sum(np.ndim(a) > 1 for a in jax.tree.leaves(x)) > 1
-        if not (is_network and are_defaults(self.step_size)):
+        if not (_is_network(x) and are_defaults(self.step_size)):
             return None
         shares = np.asarray(problem.weights) / np.asarray(problem.sizes)
         sensitivity = 2 * float(self.clip) * (np.linalg.norm(shares) if self.noise_by == "each" else shares.max())
@@ -271,14 +277,22 @@ class Diff2(Federation):
         )
 
 
-def _clipped(client: Client, batch: Batch, x: PyTree, minus: PyTree, radius: Any) -> Float[Array, " d"]:
+def _is_network(x: PyTree) -> bool:
+    return trees.flat_size(x) >= WIDE and sum(np.ndim(a) > 1 for a in jax.tree.leaves(x)) > 1
+
+
+def _clipped(
+    client: Client, batch: Batch, x: PyTree, minus: PyTree, radius: Any, each_radius: Float[Array, ""] | None = None
+) -> Float[Array, " d"]:
     problem, count = client.problem, len(batch.weights)
     keys = None if batch.key is None else jax.random.key_data(jax.random.split(batch.key, count))
 
     def losses(x: PyTree, one: PyTree) -> Array:
         return problem.in_mode(None if keys is None else jax.random.wrap_key_data(one[1][0])).losses(x, one[0])
 
-    return trees.flatten(clipped_gradient(losses, x, (batch.rows, keys), radius, weights=batch.weights, minus=minus))
+    rows, weights = (batch.rows, keys), batch.weights
+    mean = clipped_gradient(losses, x, rows, radius, weights=weights, minus=minus, each_radius=each_radius)
+    return trees.flatten(mean)
 
 
 def _calls(client: Client, rows: Any) -> Calls:

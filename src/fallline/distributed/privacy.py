@@ -48,6 +48,7 @@ def clipped_gradient(
     *,
     weights: Float[Any, " n"] | None = None,
     minus: PyTree = None,
+    each_radius: float | Float[Array, ""] | None = None,
 ) -> PyTree:
     """Σ_i w_i clip(∇loss_i(x), radius), in the shapes of `x` and in at least 32 bits.
 
@@ -57,10 +58,13 @@ def clipped_gradient(
     - `loss`: `loss(x, rows) -> losses` of shape `(n,)`. It gets one row at a time.
     - `weights`: 1/n each by default.
     - `minus`: another point. Then the differences ∇loss_i(x) − ∇loss_i(minus) are clipped.
+    - `each_radius`: with `minus`, each of the two gradients is clipped to this norm before they are subtracted.
 
     **Raises:** `InputError` for a negative radius.
     """
     check_nonnegative("radius", radius)
+    if each_radius is not None:
+        check_nonnegative("each_radius", each_radius)
     n, dtype = len(jax.tree.leaves(rows)[0]), trees.real_dtype(x)
     gradient = FactoredGradient(
         jax.grad(lambda x, row: loss(x, jax.tree.map(lambda a: a[None], row))[0]), x, jax.tree.map(lambda a: a[0], rows)
@@ -70,13 +74,20 @@ def clipped_gradient(
     def widened(tree: PyTree) -> PyTree:
         return jax.tree.map(lambda a: jnp.conj(a).astype(jnp.promote_types(a.dtype, dtype)), tree)
 
+    def clipped(leaves: list[Array | Factors], radius: Any, weight: Array | int = 1) -> tuple[list[Any], Array]:
+        """The weighted and clipped leaves, and their norm before that."""
+        norm = trees.norm([_norm_bound(leaf) if isinstance(leaf, Factors) else leaf for leaf in leaves])
+        factor = (weight * jnp.where(norm > radius, radius / norm, 1)).astype(dtype)
+        return [a._replace(left=factor * a.left) if isinstance(a, Factors) else factor * a for a in leaves], norm
+
     def single(row: PyTree, weight: Array) -> list[Array | Factors]:
         leaves = widened(gradient(x, row))
         if minus is not None:
-            leaves = list(map(_difference, leaves, widened(gradient(minus, row))))
-        norm = trees.norm([_norm_bound(leaf) if isinstance(leaf, Factors) else leaf for leaf in leaves])
-        factor = (weight * jnp.where(norm > radius, radius / norm, 1)).astype(dtype)
-        scaled = [a._replace(left=factor * a.left) if isinstance(a, Factors) else factor * a for a in leaves]
+            pair = leaves, widened(gradient(minus, row))
+            if each_radius is not None:
+                pair = [clipped(one, each_radius)[0] for one in pair]
+            leaves = list(map(_difference, *pair))
+        scaled, norm = clipped(leaves, radius, weight)
         return jax.tree.map(lambda a: jnp.where(jnp.isfinite(norm), a, 0), scaled)
 
     def summed(index: int, leaf: Array | Factors) -> Array:
