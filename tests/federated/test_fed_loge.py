@@ -14,14 +14,16 @@ def loss(x, batch):
     return optax.softmax_cross_entropy_with_integer_labels(batch[0] @ x[0] @ x[1] + x[2], batch[1])
 
 
-def test_three_heads_and_both_alignments(x64):
+@pytest.mark.parametrize("warm_start", [True, pytest.param(False, marks=pytest.mark.slow)])
+def test_three_heads_and_both_alignments(warm_start, x64):
     draw = np.random.default_rng(0)
     clients = [(draw.normal(size=(4, 2)), np.array([0, 1, 2, 0])), (draw.normal(size=(2, 2)), np.array([0, 1]))]
     body, head = draw.normal(size=(2, 6)), draw.normal(size=(7, 3))
-    fit = train(
-        loss, (body, head[:-1], head[-1]), clients, fed_loge(local_steps=2), rounds=5, batch_size=None, held_out=0
-    )
-    fixed, own = np.asarray(fit.state.server.fixed), [head, head]
+    method = fed_loge(local_steps=2, warm_start=warm_start)
+    fit = train(loss, (body, head[:-1], head[-1]), clients, method, rounds=5, batch_size=None, held_out=0)
+    fixed = np.asarray(fit.state.server.fixed)
+    head = fixed if warm_start else head
+    own = [head, head]
     for _ in range(5):
         local = []
         for i, (rows, labels) in enumerate(clients):

@@ -22,7 +22,9 @@ of examples of c, so that equal norms help rare classes.
 
 Departures: γ is 1 and the heads learn at a tenth of the rate; with the paper's 0.1 and equal rates, features that are
 not normalized grow until the heads diverge. A class that a client has never seen loses 30 in its bias, not infinity, so
-that losses stay finite. Every class keeps at least two weights in ψ_s.
+that losses stay finite. Every class keeps at least two weights in ψ_s. With `warm_start`, ψ begins as ψ_s, which the
+features are trained to fit, and φ_i as the ψ of the client's first round. From random weights these slow heads need
+thousands of steps to catch up with the features.
 
 Use it where some classes are rare everywhere and each client meets its own mixture of them. The loss must be the
 cross-entropy of the head's outputs. For the common model alone, it did no better than FedAvg in our trials.
@@ -40,7 +42,7 @@ import optax
 from jaxtyping import Array, Float, PyTree
 
 from ..core.calls import Calls
-from ..core.errors import InputError, check_count, check_fraction, check_positive
+from ..core.errors import InputError, check_count, check_flag, check_fraction, check_positive
 from ..core.setup import check_key
 from ..core.tracing.layer_inputs import Layer
 from ..distributed.client import Client, descend
@@ -62,7 +64,7 @@ class Heads(NamedTuple):
 
 
 class FedLoGe(FedAvg):
-    """A client remembers φ_i. Its local steps move the pair of the model, with the head ψ, and φ_i."""
+    """A client remembers φ_i; with `warm_start`, zeros until its first round. Local steps move the model and φ_i."""
 
     minimizes: ClassVar[bool] = False
     needs_layers: ClassVar[bool] = True
@@ -72,6 +74,7 @@ class FedLoGe(FedAvg):
     aligned_norm: Any
     head_rate: Any
     sparsity: float = eqx.field(static=True)
+    warm_start: bool = eqx.field(static=True, default=True)
 
     def server_memory(self, problem: Sharded, x: PyTree, key: Array) -> Heads:
         head = _head(problem, x).matrix(x)
@@ -79,13 +82,18 @@ class FedLoGe(FedAvg):
         return Heads(jnp.pad(fixed, ((0, 1), (0, 0))).astype(head.dtype), head)
 
     def client_memory(self, client: Client, x: PyTree, key: Array) -> PyTree:
-        return _head(client.problem, x).matrix(x)
+        head = _head(client.problem, x).matrix(x)
+        return jnp.zeros_like(head) if self.warm_start else head
 
     def tell(self, server: PyTree) -> PyTree:
         return server.fixed
 
     def start(self, visit: Visit) -> PyTree:
-        return visit.x, visit.memory
+        if not self.warm_start:
+            return visit.x, visit.memory
+        head = _head(visit.client.problem, visit.x)
+        common = jnp.where(visit.client.round == 0, visit.told, head.matrix(visit.x))
+        return head.replaced(visit.x, common), _own_head(visit.memory, common)
 
     def direction(self, visit: Visit, y: PyTree, batch: Batch, key: Array) -> tuple[Array, PyTree]:
         (model, own), client = y, visit.client
@@ -112,7 +120,8 @@ class FedLoGe(FedAvg):
 
     def personal(self, client: Client, memory: PyTree, x: PyTree, server: PyTree) -> PyTree:
         head = _head(client.problem, x)
-        both = _aligned(server.trained, jnp.linalg.norm(memory[:-1], axis=0)) + memory
+        own = _own_head(memory, server.trained) if self.warm_start else memory
+        both = _aligned(server.trained, jnp.linalg.norm(own[:-1], axis=0)) + own
         # With a head of zeros, the cross-entropy's slope in the bias of a class is 1/C less the share of that class.
         slopes = head.matrix(client.gradient(head.replaced(x, 0 * memory), client.everything())[1])[-1]
         is_unseen = jnp.abs(1 / len(slopes) - slopes) * client.size < 0.5
@@ -126,6 +135,11 @@ def _head(problem: Sharded, x: PyTree) -> Layer:
         got = "a last layer without a bias" if head.bias is None else f"a last layer of {rows - 1} × {classes} weights"
         raise InputError("x0", got, "one with a bias, an output for each of 2 or more classes, and no fewer inputs")
     return head
+
+
+def _own_head(memory: Array, common: Array) -> Array:
+    """φ_i, which is the common head until the client has taken part in a round."""
+    return jnp.where(jnp.any(memory != 0), memory, common)
 
 
 def _aligned(head: Array, norms: Any) -> Array:
@@ -176,15 +190,16 @@ def fed_loge(
     norm: float = 1.0,
     aligned_norm: float = 1.7,
     head_rate: float = 0.1,
+    warm_start: bool = True,
     **options: Unpack[LocalOptions],
 ) -> FedLoGe:
     """FedLoGe (Xiao et al. 2024), a method for `train`: its `x` has the clients' models, and `common` the common one.
 
     **Arguments:**
-    - `sparsity`, `norm`: β and γ of the fixed head.
+    - `sparsity`, `norm`: β and γ of the fixed head. With a larger γ, such as 2, the features learn faster.
     - `aligned_norm`: γ_g, the norm of each class in the common head at the end.
-    - `head_rate`: a factor on the gradients of the two heads that learn. Take γ²/10, or up to 1 for a run of
-      less than a few thousand local steps.
+    - `head_rate`: a factor on the gradients of the two heads that learn. Take 0.1, or γ²/10 for γ < 1.
+    - `warm_start`: whether these heads begin from the fixed one. False is the paper's: they begin from that of `x0`.
     - `step_size`, `options`: as for `fed_avg`.
 
     **Returns:** a method for `train`, or a solver of `Clients` for `minimize`.
@@ -213,8 +228,9 @@ def fed_loge(
     ```
     """
     check_fraction("sparsity", sparsity)
+    check_flag("warm_start", warm_start)
     numbers: dict[str, Any] = {"norm": norm, "aligned_norm": aligned_norm, "head_rate": head_rate}
     for name, number in numbers.items():
         check_positive(name, number)
     numbers = {name: 1.0 * number for name, number in numbers.items()}
-    return FedLoGe(**settings(step_size, options), **numbers, sparsity=float(sparsity))
+    return FedLoGe(**settings(step_size, options), **numbers, sparsity=float(sparsity), warm_start=bool(warm_start))

@@ -1,4 +1,4 @@
-"""FedLoGe on digits with a long tail."""
+"""FedLoGe on digits with a long tail. It is the paper's method, without our `warm_start`."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ __all__ = ["CLAIMS"]
 
 COUNTS = np.round(380 * 0.01 ** (np.arange(10) / 9)).astype(int)
 LOCAL: dict[str, Any] = {"local_steps": 20, "optimizer": functools.partial(optax.sgd, momentum=0.5)}
+_as_published = functools.partial(fed_loge, warm_start=False)
 
 
 def _by_class(model: Any) -> Any:
@@ -43,7 +44,7 @@ def _long_tail(scale: Scale, seeds: int) -> Built:
 
     def run(seed: int) -> dict[str, Any]:
         start, how = network(seed, 128, 64), dict[str, Any](rounds=60, batch_size=16, held_out=0, key=seed)
-        fit, plain = (train(losses, start, clients, method(0.1, **LOCAL), **how) for method in (fed_loge, fed_avg))
+        fit, plain = (train(losses, start, clients, method(0.1, **LOCAL), **how) for method in (_as_published, fed_avg))
         head, heads = layers_of(losses, start, clients[0])[-1], fit.state.server
         return {
             "aligned": _by_class(fit.common),
@@ -147,8 +148,8 @@ def _contest(scale: Scale, seeds: int) -> Built:
         def run(step_size: float, seed: int) -> dict[str, float]:
             how = dict[str, Any](rounds=rounds, batch_size=16, held_out=0, key=seed)
             fit = train(losses, network(seed, 128, 64), clients, factory(step_size, **LOCAL), **how)
-            common = _by_class(fit.common if factory is fed_loge else fit.x)
-            own = np.array([_by_class(fit.model(i)) for i in range(10)]) if factory is fed_loge else common
+            common = _by_class(fit.common if factory is _as_published else fit.x)
+            own = np.array([_by_class(fit.model(i)) for i in range(10)]) if factory is _as_published else common
             return {"global": float(common.mean()), "personal": float(np.sum(mixtures * own))}
 
         return tuned(run, step_sizes, seeds, lambda end: -end["global"] - end["personal"])
@@ -182,7 +183,7 @@ BOTH = Claim(
     precision=32,
     build=_contest,
     measure=lambda track, runs, factory: {"FedLoGe": runs(factory), "FedAvg": runs(fed_avg)},
-    method={"factory": fed_loge},
+    method={"factory": _as_published},
     control={"factory": fed_avg},
     differs="one head that is trained and averaged, which is FedAvg",
     judge=on_average(_both_better),
