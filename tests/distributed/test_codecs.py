@@ -44,16 +44,17 @@ def largest_of_numpy(sizes, k):
 @given(bits=st.sampled_from([1, 2, 4, 8, 16]), n=st.integers(1, 200), seed=st.integers(0, 9))
 def test_packed_numbers_come_back(bits, n, seed):
     numbers = np.random.default_rng(seed).integers(0, 2**bits, n).astype(np.uint32)
-    words = pack(jnp.asarray(numbers), bits)
+    words = jax.jit(pack, static_argnums=1)(numbers, bits)
     assert words.dtype == jnp.uint32 and len(words) == -(-n * bits // 32)
-    np.testing.assert_array_equal(unpack(words, bits, n), numbers)
+    np.testing.assert_array_equal(jax.jit(unpack, static_argnums=(1, 2))(words, bits, n), numbers)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("n", "k"), [(5, 5), (1000, 1), (1000, 3), (1000, 17), (4099, 10), (4099, 4099)])
 def test_the_largest_are_those_of_a_stable_sort(n, k):
+    places = jax.jit(largest, static_argnums=1)
     for values in (vector(n), np.random.default_rng(1).integers(0, 4, n).astype(np.float32), np.zeros(n, np.float32)):
-        np.testing.assert_array_equal(largest(jnp.asarray(np.abs(values)), k), largest_of_numpy(np.abs(values), k))
+        np.testing.assert_array_equal(places(np.abs(values), k), largest_of_numpy(np.abs(values), k))
 
 
 @pytest.mark.slow

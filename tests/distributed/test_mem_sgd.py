@@ -159,7 +159,7 @@ def test_fewer_than_one_coordinate_a_round(x64):
     inner = run.state.inner
     assert float(inner.bytes_up) == 200 * 0.25 * 12
     keys = jax.random.split(jax.random.key(1), 4000)
-    sent = jax.vmap(lambda key: RandomK(0.25).encode(jnp.ones(D), key=key)[1])(keys)
+    sent = jax.jit(jax.vmap(lambda key: RandomK(0.25).encode(jnp.ones(D), key=key)[1]))(keys)
     assert abs(float(sent.mean()) - 0.25) < 4 * np.sqrt(0.25 * 0.75 / 4000)
     payload, left = RandomK(0.25).encode_with_residual(jnp.arange(1.0, D + 1), key=keys[0])
     np.testing.assert_array_equal(RandomK(0.25).decode(payload, D) + left, np.arange(1.0, D + 1))
