@@ -30,11 +30,11 @@ __all__ = ["Task", "fit_one", "hosted_fit", "is_better", "problem_in_units", "se
 
 _FINISHED = 4  # distinct ends of the search that the default solver finishes and certifies
 _SAME = 1e-4  # values of the search that differ by less than this part belong to the same curve
-_FAR_WORSE = 3  # times the least value of the search; no finish makes the best of such an end
 _MAX_COMPILED = 7  # parameters of a formula; the Hessian of six peaks takes five seconds to compile
 _MAX_DIFFERENCED = 20_000  # points up to which the differences of such a formula take less
 _KINKS = {"abs", "maximum", "minimum"}  # which the default solver relaxes if it can trace them
 _SIMILAR_SCALE = 3  # ratio of two scales of a robust loss
+_SAME_MAGNITUDE = 0.1  # in the logarithm of the product of all parameters; ends of one minimum differ by less
 _EXTREME = 200  # binary exponent
 _ROUGH_STEPS = 100  # after which a run goes on only if it is the best
 
@@ -108,13 +108,6 @@ def _solver(
 
 def searched(task: Task, residuals: Residuals, given: np.ndarray, hint: np.ndarray | None = None) -> list[np.ndarray]:
     """The ends of the search in groups of the same curve, the best group first, and in each the plainest point."""
-    return _groups(task, residuals, given, hint)[0]
-
-
-def _groups(
-    task: Task, residuals: Residuals, given: np.ndarray, hint: np.ndarray | None
-) -> tuple[list[np.ndarray], np.ndarray]:
-    """The groups of `searched`, and the value of each."""
     try:
         found = search(task.model, residuals, given, task.lower, task.upper, hint)
     except TimeoutError as error:
@@ -124,14 +117,14 @@ def _groups(
         hosted_fit(task, residuals, np.clip(np.nan_to_num(given, nan=1.0), task.lower, task.upper))  # names the cause
         raise
     if not len(values := found.values):
-        return [], values
+        return []
     exact = 1e-20 * float(np.sum(np.abs(residuals.targets / (1 if residuals.sigma is None else residuals.sigma)) ** 2))
     cuts = np.flatnonzero(values[1:] > values[:-1] * (1 + _SAME) + exact) + 1
     groups = np.split(found.points, cuts)
     for i, group in enumerate(groups[:_FINISHED]):
         groups[i] = _plainest_first(group)
         groups[i][0] = plainest(_curve_of(residuals), groups[i][0], task.member(0).start, task.lower, task.upper)
-    return groups, values[np.append(0, cuts)]
+    return groups
 
 
 def _curve_of(residuals: Residuals) -> Callable[[np.ndarray], np.ndarray]:
@@ -139,13 +132,10 @@ def _curve_of(residuals: Residuals) -> Callable[[np.ndarray], np.ndarray]:
 
 
 def _plainest_first(points: np.ndarray) -> np.ndarray:
-    """Points of one curve, ordered by how many large and negative numbers they have; an alias has a large frequency."""
-    least = np.min(np.abs(points), axis=0)
-    large = np.count_nonzero(np.abs(points) > 1.01 * least, axis=1)
-    sizes = np.sum(np.log(np.abs(points) + 1e-300), axis=1)
-    return points[
-        np.lexsort((np.count_nonzero(points < 0, axis=1), np.round(sizes, 1) * (large > 0) - 1e6 * (large == 0)))
-    ]
+    """Points of one curve, ordered by magnitude, since an alias has a large frequency, and then by their signs."""
+    magnitudes = np.sum(np.log(np.abs(points) + 1e-300), axis=1)
+    excess = np.floor((magnitudes - magnitudes.min()) / _SAME_MAGNITUDE)
+    return points[np.lexsort((np.count_nonzero(points < 0, axis=1), excess))]
 
 
 def fit_one(task: Task, data: DataSet, progress: bool | str = False) -> Fit:
@@ -247,14 +237,13 @@ def is_better(found: Fit, given: Fit) -> bool:
 def _from_search(
     task: Task, curve: Curve, given: np.ndarray, options: RunOptions, hint: np.ndarray | None = None
 ) -> Fit | None:
-    groups, values = _groups(task, curve.residuals, given, hint)
+    groups = searched(task, curve.residuals, given, hint)
     if not groups:
         return None
     solver, units, result = _solver(task, curve, groups[0][0], options)
     # The other minima of a large model take long to finish, and tell little: each leaves out another term.
-    is_large = len(given) > 8 and not task.constraints
-    count = int(np.count_nonzero(values <= _FAR_WORSE * values[0])) if is_large else len(groups)
-    return result(*_best(solver, [group / units for group in groups], min(count, _FINISHED)))
+    count = 1 if len(given) > _MAX_COMPILED and not task.constraints else _FINISHED
+    return result(*_best(solver, [group / units for group in groups], count))
 
 
 def _best(solver: DefaultSolver, groups: list[np.ndarray], count: int) -> tuple[Solved, Search]:

@@ -24,6 +24,7 @@ _CANDIDATES = 192  # for each placement, of which three quarters are at features
 _REFINED = 3  # of them, each from another feature
 _FIRST_STEPS, _PROMISING = 5, 1.2  # after so many steps only those within this factor of the best go on
 _STEPS, _TOLERANCE = 20, 1e-5  # of a refinement, which has only to tell minima apart
+_OVERLAP = 0.7  # cosine between two terms from which they describe one feature
 POLISH_STEPS = 2  # on all points, from the minimum of a sample
 GAIN = 1e-4  # relative decrease that counts as another minimum
 
@@ -59,16 +60,49 @@ class Pursuit:
 
     def improved(self, end: End, max_work: float) -> End:
         """The end after each term was placed again without a gain, or when the work is spent."""
-        untried = list(self.terms)
+        end, untried = self._without_cancellation(end), list(self.terms)
         while untried and self.projection.curves.effort.work < max_work:
             term = min(untried, key=lambda term: self._value_without(end.point, term))
             untried.remove(term)
             other = self.placed(end.point, term, [])
             if other.value < end.value * (1 - GAIN):
-                end, untried = other, [t for t in self.terms if t is not term]
+                end, untried = self._without_cancellation(other), [t for t in self.terms if t is not term]
             elif not untried and (other := self._swapped(end)).value < end.value * (1 - GAIN):
                 end, untried = other, list(self.terms)
         return end
+
+    def _without_cancellation(self, end: End) -> End:
+        """The end, or a better one in which two overlapping terms of opposite signs stand side by side.
+
+        A wide peak with a negative one inside imitates a doublet, and neither can be replaced alone.
+        """
+        terms = [term for term in self.terms if len(term.linear) == 1]
+        if len(terms) < 2 or not np.isfinite(end.value):
+            return end
+        amplitudes = [term.linear[0] for term in terms]
+        curves = self.projection.solving(amplitudes).linearized(end.point[None])[1][0] * end.point[amplitudes, None]
+        norms = np.linalg.norm(curves, axis=1)
+        cosines = np.nan_to_num(curves @ curves.T / np.outer(norms, norms))
+        pair = np.unravel_index(np.argmin(cosines), cosines.shape)
+        smaller, larger = (terms[i] for i in sorted(map(int, pair), key=lambda i: norms[i]))
+        if cosines[pair] > -_OVERLAP or len(smaller.nonlinear) != len(larger.nonlinear):
+            return end
+        # Each parameter in turn is taken for the position, and moved by as much as changes the term by half.
+        slopes = self.projection.derivatives(self.projection(end.point[None]), larger.nonlinear)[0]
+        shifts = np.diag(np.nan_to_num(0.5 * norms[terms.index(larger)] / np.linalg.norm(slopes, axis=1), posinf=0))
+        points = np.tile(end.point, (len(shifts), 1))
+        points[:, smaller.nonlinear] = end.point[larger.nonlinear] - shifts
+        points[:, larger.nonlinear] = end.point[larger.nonlinear] + shifts
+        points = np.clip(points, self.projection.lower, self.projection.upper)
+        moving = sorted({*smaller.nonlinear, *larger.nonlinear})
+        points, values = self.projection.refined(points, moving, _STEPS, _TOLERANCE)
+        return self._best_refined(end, points[np.argmin(values)][None])
+
+    def _best_refined(self, end: End, points: np.ndarray) -> End:
+        """The best of an end and of those that these points lead to."""
+        moving = sorted({i for term in self.terms for i in term.nonlinear})
+        points, values = self.projection.refined(points, moving, _STEPS, _TOLERANCE)
+        return min([end, *map(End, points, values.tolist())], key=lambda end: end.value)
 
     def _swapped(self, end: End) -> End:
         """The best end after two terms of different shapes, such as a Gaussian and a Lorentzian, change places."""
@@ -80,10 +114,7 @@ class Pursuit:
             points.append(np.clip(point, self.projection.lower, self.projection.upper))
         points, values = self.projection.best(np.array(points))
         differs = np.flatnonzero(np.isfinite(values) & (np.abs(values - end.value) > GAIN * end.value))
-        chosen = differs[np.argsort(values[differs])[:_REFINED]]
-        moving = sorted({i for term in self.terms for i in term.nonlinear})
-        points, values = self.projection.refined(points[chosen], moving, _STEPS, _TOLERANCE)
-        return min([end, *map(End, points, values.tolist())], key=lambda end: end.value)
+        return self._best_refined(end, points[differs[np.argsort(values[differs])[:_REFINED]]])
 
     def _without(self, point: np.ndarray, absent: list[Term]) -> tuple[np.ndarray, Projection]:
         """The point with these terms at the amplitude 0, and the projection that leaves them there."""
