@@ -13,7 +13,7 @@ from .._engine.certificate.examine import is_factorized_minimum
 from .._engine.loop import RunOptions
 from .._engine.problem.problem import HostProblem
 from .._engine.problem.specification import ProblemSpec
-from .._engine.solver import LOWER, DefaultSolver, Solved
+from .._engine.solver import DEFAULT_STEPS, LOWER, DefaultSolver, Solved
 from ..core.errors import InputError
 from ..core.residuals import Residuals
 from ..core.status import Ending
@@ -242,7 +242,11 @@ def _from_search(
         return None
     solver, units, result = _solver(task, curve, groups[0][0], options)
     # The other minima of a large model take long to finish, and tell little: each leaves out another term.
-    count = 1 if len(given) > _MAX_COMPILED and not task.constraints else _FINISHED
+    count = _FINISHED
+    if len(given) > _MAX_COMPILED and not task.constraints:
+        count = 1
+        if task.steps == DEFAULT_STEPS:  # the search ends near a minimum, unless a term is leaving for infinity
+            solver = dataclasses.replace(solver, steps=2 * _ROUGH_STEPS)
     return result(*_best(solver, [group / units for group in groups], count))
 
 

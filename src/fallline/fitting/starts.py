@@ -154,6 +154,7 @@ class _Search:
             if pursuit is not None and attempt % 4 != 3:
                 count = len(pursuit.terms) if attempt % 4 == 2 else 2
                 chosen = [pursuit.terms[i] for i in self.random.permutation(len(pursuit.terms))[:count]]
+                chosen = pursuit.widest(self._best().point) if attempt % 4 == 0 else chosen
                 self.ends += [pursuit.improved(pursuit.completed(self._best().point, chosen), max_work)]
             elif attempt in (1, 7):
                 self._refine(self._searched_box())

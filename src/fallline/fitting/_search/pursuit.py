@@ -25,6 +25,7 @@ _REFINED = 3  # of them, each from another feature
 _FIRST_STEPS, _PROMISING = 5, 1.2  # after so many steps only those within this factor of the best go on
 _STEPS, _TOLERANCE = 20, 1e-5  # of a refinement, which has only to tell minima apart
 _OVERLAP = 0.7  # cosine between two terms from which they describe one feature
+_SIMPLER = 1.5  # factor by which a term must be better to go before one with fewer parameters
 POLISH_STEPS = 2  # on all points, from the minimum of a sample
 GAIN = 1e-4  # relative decrease that counts as another minimum
 
@@ -53,10 +54,24 @@ class Pursuit:
             kinds = {(len(term.nonlinear), len(term.linear)): term for term in reversed(missing)}
             choices = list(kinds.values()) if missing[0].linear else missing[:1]
             placed = [self.placed(end.point, term, [t for t in missing if t is not term]) for term in choices]
-            best = int(np.argmin([one.value for one in placed]))
+            # In doubt the simpler one is, since the tail of a far peak can imitate any background.
+            least = min(one.value for one in placed)
+            able = [i for i, one in enumerate(placed) if one.value <= _SIMPLER * least]
+            best = min(able, key=lambda i: (len(choices[i].nonlinear), placed[i].value))
             end = placed[best]
             missing.remove(choices[best])
         return end
+
+    def widest(self, point: np.ndarray) -> list[Term]:
+        """The two terms that spread over most points. Such terms can stand in for each other."""
+
+        def spread(term: Term) -> float:
+            if not term.linear:
+                return np.inf
+            sizes = np.abs(self.projection.solving(term.linear).linearized(point[None])[1][0, 0])
+            return float(np.nan_to_num(np.sum(sizes / sizes.max())))
+
+        return sorted(self.terms, key=spread)[-2:]
 
     def improved(self, end: End, max_work: float) -> End:
         """The end after each term was placed again without a gain, or when the work is spent."""
