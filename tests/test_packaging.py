@@ -133,9 +133,9 @@ def test_import_loads_no_room():
 
 
 def test_type_checkers_see_every_room():
-    (block,) = (node for node in ast.parse(Path(fallline.__file__).read_text("utf-8")).body if isinstance(node, ast.If))
-    assert sorted(alias.name for node in block.body for alias in node.names) == sorted([*ROOMS, "compat", "problems"])
-    assert {*ROOMS, "compat", "problems"} <= set(dir(fallline))
+    block, _ = (node for node in ast.parse(Path(fallline.__file__).read_text("utf-8")).body if isinstance(node, ast.If))
+    packages = {*ROOMS, "compat", "diagnosis", "problems", "report"}
+    assert {alias.name for node in block.body for alias in node.names} == packages <= set(dir(fallline))
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ import importlib
 import pkgutil
 from typing import TYPE_CHECKING, Any
 
-from . import _deprecated  # first: its import hook must see the modules below
+from . import _deprecated
 from .certification.certify import certify, escape
 from .core._proof import Proof
 from .core.calls import Calls
@@ -47,6 +47,7 @@ if TYPE_CHECKING:  # editors and type checkers do not run `__getattr__`
     from . import compat as compat
     from . import constrained as constrained
     from . import descent as descent
+    from . import diagnosis as diagnosis
     from . import distributed as distributed
     from . import federated as federated
     from . import inference as inference
@@ -56,6 +57,7 @@ if TYPE_CHECKING:  # editors and type checkers do not run `__getattr__`
     from . import policy as policy
     from . import problems as problems
     from . import recovery as recovery
+    from . import report as report
     from . import structure as structure
     from . import transport as transport
 
@@ -120,10 +122,12 @@ def _packages() -> set[str]:
     return {module.name for module in pkgutil.iter_modules(__path__) if module.ispkg}
 
 
-def __getattr__(name: str) -> Any:
-    if name in _packages():
-        return importlib.import_module(f".{name}", __name__)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+if not TYPE_CHECKING:  # or a type checker would accept any name
+
+    def __getattr__(name: str) -> Any:
+        if name in _packages():
+            return importlib.import_module(f".{name}", __name__)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:

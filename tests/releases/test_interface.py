@@ -1,10 +1,11 @@
 """Every module, exported name, signature and flag of each release is still there, under its own name or an alias.
 
-A failure here needs a row in `fallline/_deprecated`, never a change of the snapshots.
+A failure here needs a decorator or a row from `fallline/_deprecated`, never a change of the snapshots.
 """
 
 import importlib
 import inspect
+import sys
 from collections import defaultdict
 from functools import reduce
 from pathlib import Path
@@ -12,11 +13,10 @@ from pathlib import Path
 import pytest
 
 import fallline as fl
-from fallline._deprecated.call_forms import CALL_FORMS
-from fallline._deprecated.keywords import RENAMED_KEYWORDS
+from fallline._deprecated.decorators import old_keywords
 from fallline._deprecated.moved_modules import MOVED_MODULES
 from fallline._deprecated.places import absolute, current, current_module
-from fallline._deprecated.renamed import ATTRIBUTES, NAMES
+from fallline._deprecated.renamed import NAMES
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated; use :DeprecationWarning")
 
@@ -26,12 +26,14 @@ ADAPTED = {
         ":Calls",
         ":Calls.cost",
         ":Checkpoint.load",
+        ":Problem.of_arrays",
         ":Progress",
         ":Solution",
         ":last_iterate",
         ":last_iterate_schedule",
         ":robust_pca",
         ":subgm_robust_recovery",
+        "distributed:Sharded.of_arrays",
         "problems:coded_diffraction",
         "problems:missing_entries",
     },
@@ -77,8 +79,8 @@ def find(place):
     return reduce(getattr, name.split("."), importlib.import_module(absolute(path)))
 
 
-def defined_at(thing):
-    return thing.__module__.removeprefix("fallline."), thing.__qualname__
+def function_of(thing):
+    return thing.__init__ if inspect.isclass(thing) else thing
 
 
 def check_module(release, line):
@@ -93,9 +95,7 @@ def check_bases(release, line):
 
 
 def old_attributes(cls):
-    places = {":".join(defined_at(parent)) for parent in cls.__mro__}
-    rows = ((*old.rsplit(".", 1), new) for old, new in ATTRIBUTES.items())
-    return {name: new for place, name, new in rows if current(place) in places}
+    return {old: new for parent in cls.__mro__ for old, new in vars(parent).get("_renamed_attributes", {}).items()}
 
 
 def check_members(release, line):
@@ -149,13 +149,11 @@ def check_call(release, line):
     place, _, parameters = line.removesuffix(")").partition("(")
     thing = find_callable(place)
     if place in ADAPTED.get(release, ()):
-        return [] if ":".join(defined_at(thing)) in map(current, CALL_FORMS) else ["it has no adapter"]
-    if place.endswith(".of_arrays") and parameters == "self, rebuild":  # adapted in every subclass of Problem
-        parameters = "self, x, rebuild"
+        is_adapted = Path(function_of(thing).__code__.co_filename).parent.name == "_deprecated"
+        return [] if is_adapted else ["it has no adapter"]
     if place == ":FiniteSum":  # the keys of `Declared`, which were all that it took
         parameters = parameters.replace("**declared", "*, lower_bound=, symmetry=")
-    module, name = defined_at(thing)
-    renames = RENAMED_KEYWORDS.get(module, {}).get(name, {})
+    renames = old_keywords(function_of(thing))
     by_keyword = place in BY_KEYWORD.get(release, ())
     return incompatibilities(signature_of(parameters), inspect.signature(thing), renames, by_keyword)
 
@@ -227,3 +225,18 @@ def test_no_old_path_hides_a_module():
     source = Path(fl.__file__).parent
     files = [source / f"{path.replace('.', '/')}{end}" for path in MOVED_MODULES for end in (".py", "/__init__.py")]
     assert [file for file in files if file.exists()] == []
+
+
+def test_the_import_hook_leaves_todays_modules_alone():
+    (hook,) = (finder for finder in sys.meta_path if type(finder).__module__.startswith("fallline."))
+    source = Path(fl.__file__).parent
+    paths = (file.relative_to(source.parent).with_suffix("") for file in source.rglob("*.py"))
+    names = [".".join(path.parts).removesuffix(".__init__") for path in paths]
+    assert [name for name in names if hook.find_spec(name, None)] == []
+
+
+def test_every_old_module_is_an_attribute_of_its_package():
+    for path in MOVED_MODULES:
+        package, _, name = path.rpartition(".")
+        module = importlib.import_module(absolute(package))
+        assert name in getattr(module, "__all__", ()) or module.__getattr__(name), path

@@ -8,6 +8,7 @@ import json
 import pickle
 import subprocess
 import sys
+import types
 import warnings
 from pathlib import Path
 
@@ -111,16 +112,16 @@ def test_the_inner_loop_by_its_old_name():
 def test_a_function_that_was_a_module():
     from fallline.landscape import deep_linear_width
 
-    with deprecated("from fallline.landscape.deep_linear_width import DeepLinear"):
-        assert deep_linear_width.DeepLinear is fl.landscape.DeepLinear
-        assert deep_linear_width.deep_linear_width is deep_linear_width
+    assert deep_linear_width.DeepLinear is fl.landscape.DeepLinear
+    assert deep_linear_width.deep_linear_width is deep_linear_width
+    assert fl.descent.target_surrogate.look is fl.descent.target_surrogate.evaluate_targets
     assert not hasattr(deep_linear_width, "zebra")
 
 
 @pytest.mark.parametrize("function", [fl.descent.last_iterate, fl.descent.diffgrad, fl.recovery.robust_pca])
 def test_adapted_functions_are_still_functions(function):
     original = inspect.unwrap(function)
-    assert inspect.isfunction(function)
+    assert type(function) is types.FunctionType
     assert inspect.signature(function) == inspect.signature(original)
     assert (function.__name__, function.__doc__) == (original.__name__, original.__doc__)
     assert getattr(sys.modules[function.__module__], function.__name__) is function
@@ -339,3 +340,11 @@ def test_a_box_is_two_bounds():
         robust = fl.networks.adversarial(lambda w, x: x @ w, 1.0, box=(0, 0.75))
         assert fl.federated.fzoos(box=(0, 1)).box == (0, 1)
     assert robust(jnp.array([1.0, -1.0]), jnp.full((1, 2), 0.5)) == pytest.approx(0.75)
+
+
+def test_a_decorated_factory_has_the_settings_that_streamed_runs_stored():
+    from fallline.core.run_identity import _settings
+
+    solver = fl.optimizer(fl.descent.last_iterate, learning_rate=0.5, steps=4)
+    found = {s.path: s.text for s in _settings(solver) if s.path.startswith(".factory") and s.text is not None}
+    assert found == {".factory.adapter.name": "'last_iterate'", ".factory.adapter.renames.'eta'": "'learning_rate'"}

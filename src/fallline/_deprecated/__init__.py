@@ -1,12 +1,49 @@
 """The modules, names and call forms of earlier releases, mapped to today's with a `DeprecationWarning`.
 
-The tables are in `moved_modules.py`, `renamed.py`, `call_forms.py` and `subclasses.py`. An import hook applies the rows
-of a module when that module is loaded, so nothing is imported for their sake. The hook is installed when this package
-is imported, which `fallline/__init__.py` does before anything else.
+A function or class with an old keyword, attribute or call form has a decorator from here, and a module with old names
+ends with `serve_old_names(__name__)`. The import hook serves the paths in `moved_modules.py` and no others.
 """
 
-from .importing import install, serve_old_names
+from .call_forms import (
+    accepts_box,
+    accepts_counts_by_position,
+    accepts_header,
+    accepts_kind_first,
+    accepts_measure_control,
+    accepts_measures_as_fields,
+    accepts_rebuild_alone,
+    accepts_seed_at,
+    accepts_solver_options,
+    accepts_weights,
+)
+from .command_line import current_options, current_solver_name, old_method_keys
+from .decorators import renamed_attributes, renamed_hyperparameters, renamed_keywords, with_current_keywords
+from .importing import install
+from .old_names import keep_module_attributes, serve_old_names
+from .subclasses import adapt_old_problem, adapt_old_state
 
-__all__ = ["serve_old_names"]
+__all__ = [
+    "accepts_box",
+    "accepts_counts_by_position",
+    "accepts_header",
+    "accepts_kind_first",
+    "accepts_measure_control",
+    "accepts_measures_as_fields",
+    "accepts_rebuild_alone",
+    "accepts_seed_at",
+    "accepts_solver_options",
+    "accepts_weights",
+    "adapt_old_problem",
+    "adapt_old_state",
+    "current_options",
+    "current_solver_name",
+    "keep_module_attributes",
+    "old_method_keys",
+    "renamed_attributes",
+    "renamed_hyperparameters",
+    "renamed_keywords",
+    "serve_old_names",
+    "with_current_keywords",
+]
 
 install()

@@ -139,29 +139,3 @@ MOVED_MODULES: dict[str, str] = {
 
 # Packages that exist only as the parents of moved modules.
 REMOVED_PACKAGES: frozenset[str] = frozenset({"front", "parts.host"})
-
-# Modules that their package used to give by this name, where it now gives the function of the same name.
-SHADOWED_MODULES: tuple[str, ...] = (
-    "clustering.power_k_means",
-    "descent.adadagrad",
-    "descent.adaptive_saddle_escape",
-    "descent.batch_size_learning_rates",
-    "descent.curvature_learner",
-    "descent.diffgrad",
-    "descent.last_iterate",
-    "descent.m_fac",
-    "descent.perturbed_gradient_descent",
-    "descent.psgd_lie_groups",
-    "descent.rapgrad_rapdual",
-    "descent.target_surrogate",
-    "distributed.byzantine_pgd",
-    "distributed.double_squeeze",
-    "distributed.mem_sgd",
-    "distributed.sign_sgd_majority_vote",
-    "distributed.topk_sparsified",
-    "inference.adversarial_risk",
-    "inference.sgld_generalization",
-    "landscape.deep_linear_width",
-    "landscape.dynamical_stability",
-    "landscape.exponential_linear_nets",
-)

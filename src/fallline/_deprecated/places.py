@@ -61,13 +61,3 @@ def warn(old: str, new: str) -> None:
         module=frame.f_globals.get("__name__", "<string>"),
         registry=frame.f_globals.setdefault("__warningregistry__", {}),
     )
-
-
-def by_target(table: dict[str, str], separator: str) -> dict[str, dict[str, dict[str, str]]]:
-    """The rows `"module:name<separator>old": "new"` as `{module: {name: {old: new}}}`, under today's names."""
-    rows: dict[str, dict[str, dict[str, str]]] = {}
-    for key, new in table.items():
-        place, _, old = key.removesuffix(")").rpartition(separator)
-        module, _, name = current(place).partition(":")
-        rows.setdefault(module, {}).setdefault(name, {})[old] = new
-    return rows

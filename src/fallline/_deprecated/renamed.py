@@ -1,4 +1,4 @@
-"""Names, attributes and keywords that have moved or been renamed.
+"""Names that have moved or been renamed. Their old module calls `serve_old_names`.
 
 A place is written `module:name`, with the module relative to `fallline` (`:name` is at the top level). A row may
 mention a module or a name that has since moved again.
@@ -166,56 +166,4 @@ REPLACEMENTS: dict[str, str] = {
     "_deprecated.removed:digest": "fallline.core.tracing.fingerprint.fingerprint",
     "_deprecated.removed:train": "fallline.minimize",
     "_deprecated.removed:dense": "jax.jacfwd(product)(jnp.zeros(n, dtype))",
-}
-
-# "module:Class.old": "new", an attribute or method of the instance. The new one may be dotted;
-# "a or b" is the first that exists.
-ATTRIBUTES: dict[str, str] = {
-    "core.optimizer:Optimizer.extra": "extra_arguments",
-    "core.setup:Setup.numbers": "settings",
-    "descent.rapgrad_rapdual:ProximalState.component_calls": "calls.component or calls.block",
-    "descent.target_surrogate:TargetState.target_gradients": "calls.target_gradient",
-    "descent.target_surrogate:TargetSurrogate.eta": "step_size",
-    "parts.prox:Box.high": "upper",
-    "parts.prox:Box.low": "lower",
-}
-
-# "module:function(old)": "new". `Class(old)` is for the constructor, `Class.method(old)` for a method. The
-# module is the one that defines it.
-KEYWORDS: dict[str, str] = {
-    "compat._optimizers.psgd:PSGD(seed)": "key",
-    "descent.adadagrad:adadagrad(learning_rate)": "step_size",
-    "descent.last_iterate:last_iterate(eta)": "learning_rate",
-    "descent.last_iterate:last_iterate_schedule(eta)": "learning_rate",
-    "descent.psgd_lie_groups:psgd_lie_groups(seed)": "key",
-    "descent.psgd_lie_groups:scale_by_psgd(seed)": "key",
-    "descent.target_surrogate:target_surrogate(eta)": "step_size",
-    "distributed.network_lasso:network_lasso_path(rounds)": "steps",
-    "inference.sgld_generalization:sghmc(seed)": "key",
-    "inference.sgld_generalization:sgld(seed)": "key",
-    "landscape.implicit_bias:implicit_bias(start)": "x0",
-    "networks.conv_singular_values:clip_conv_norm(rounds)": "steps",
-    "networks.conv_singular_values:project_conv_norm(rounds)": "steps",
-    "networks.convex_relu_training:convex_relu(start)": "x0",
-    "networks.mean_field_dynamics:mean_field_sgd(seed)": "key",
-    "networks.neuron_birth_death:birth_death(seed)": "key",
-    "networks.sparse_relu_regression:sparse_relu(start)": "x0",
-    "parts.prox:Box(high)": "upper",
-    "parts.prox:Box(low)": "lower",
-    "recovery.deconvolution.blind_deconvolution:blind_deconvolution(init)": "x0",
-    "recovery.deconvolution.nonconvex_demixing:nonconvex_demixing(init)": "x0",
-    "recovery.low_rank.matrix_completion:matrix_completion(init)": "x0",
-    "recovery.low_rank.matrix_sensing:matrix_sensing(init)": "x0",
-    "recovery.phase.phase_retrieval:phase_retrieval(init)": "x0",
-    "recovery.recover:begin(init)": "x0",
-    "recovery.recover:recover(init)": "x0",
-    "recovery.synchronization.phase_synchronization:phase_synchronization(init)": "x0",
-    "structure.notears_topo:notears_topo(start)": "x0",
-    "transport.sinkhorn:sinkhorn(start)": "x0",
-}
-
-# Solvers by the names that `--with` took for them.
-SOLVER_NAMES: dict[str, str] = {
-    "robust-pca": "trimmed-gradient",
-    "subgm-robust-recovery": "subgradient",
 }

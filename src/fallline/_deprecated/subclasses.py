@@ -1,36 +1,28 @@
 """Subclasses of the library's classes that were written for an earlier form of the base class.
 
-An adapter is called with the base class and with each subclass, when it is defined and before it becomes a dataclass.
+The `__init_subclass__` of the base class calls these functions, before the subclass becomes a dataclass.
 """
 
 import dataclasses
 import functools
 import inspect
-from collections.abc import Callable
 from typing import Any
 
 from .places import ROOT, warn
 
-_OF_ARRAYS = "of_arrays(rebuild)", "of_arrays(x, rebuild)"
 
-
-def _of_arrays(base: Any, cls: Any) -> None:
-    """Lets `of_arrays` be defined and called with or without `x`."""
-    if "of_arrays" not in vars(cls):
+def adapt_old_problem(cls: Any) -> None:
+    """Let the library call an `of_arrays(self, rebuild)` with today's arguments, `(x, rebuild)`."""
+    if cls.__module__.startswith(f"{ROOT}.") or "of_arrays" not in vars(cls):
         return
     method = inspect.unwrap(cls.of_arrays, stop=inspect.isfunction)
-    takes_x = list(inspect.signature(method).parameters.values())[1:]
-    takes_x = len(takes_x) != 1 or takes_x[0].kind is inspect.Parameter.VAR_POSITIONAL
-    if not takes_x:
-        warn(*_OF_ARRAYS)
+    parameters = list(inspect.signature(method).parameters.values())[1:]
+    if len(parameters) != 1 or parameters[0].kind is inspect.Parameter.VAR_POSITIONAL:
+        return
+    warn("of_arrays(rebuild)", "of_arrays(x, rebuild)")
 
     @functools.wraps(method)
     def of_arrays(self: Any, *args: Any, **kwargs: Any) -> Any:
-        if len(args) + len(kwargs) == 1:
-            warn(*_OF_ARRAYS)
-            args = (None, *args)
-        if takes_x:
-            return method(self, *args, **kwargs)
         return method(self, kwargs["rebuild"] if "rebuild" in kwargs else args[-1])
 
     cls.of_arrays = of_arrays
@@ -41,7 +33,7 @@ def _declared_fields(cls: Any) -> list[str]:
     return [name for name, kind in annotations if "ClassVar" not in str(kind) and "KW_ONLY" not in str(kind)]
 
 
-def _state_fields(base: Any, cls: Any) -> None:
+def adapt_old_state(cls: Any, base: Any) -> None:
     """A state that declares `value`, `done` and the like itself takes them by position, in the order declared.
 
     As a dataclass it would have them in the order of `State` and with its defaults, ahead of its other fields.
@@ -85,10 +77,3 @@ def _state_fields(base: Any, cls: Any) -> None:
             self.__post_init__()
 
     cls.__init__ = __init__
-
-
-# "module:Class": the adapter.
-SUBCLASSES: dict[str, Callable[[Any, Any], None]] = {
-    "core.problem:Problem": _of_arrays,
-    "core.solver:State": _state_fields,
-}

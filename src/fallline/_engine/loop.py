@@ -12,6 +12,7 @@ import jax
 import numpy as np
 from jaxtyping import Array
 
+from .._deprecated import serve_old_names
 from ..core import pacing
 from ..core.calls import COST, Calls
 from ..core.errors import InputError, check_count
@@ -337,3 +338,6 @@ def run_on_host(
     monitor = IterationMonitor(name, problem, steps, options, each_step, keeper)
     with interruptible() as monitor.interrupted, closing(monitor.bar), np.errstate(all="ignore"):
         return monitor.run(method(problem, x, monitor))._replace(start=x)
+
+
+serve_old_names(__name__)

@@ -15,6 +15,7 @@ import jax
 import numpy as np
 from jaxtyping import Array, PyTree
 
+from .._deprecated import serve_old_names
 from .._engine.certificate.examine import examine
 from .._engine.certificate.large_models import (
     first_test,
@@ -201,3 +202,6 @@ def escape(certificate: Certificate) -> PyTree:
     point, rebuild = inputs.split(certificate.x)
     flat, v = trees.flatten(point), trees.flatten(certificate.direction)
     return rebuild(trees.unflatten(flat + certificate.step * v, point))
+
+
+serve_old_names(__name__)

@@ -135,11 +135,15 @@ def own_hash(row: Entry) -> str:
 
 
 def source_hash(module: str, without: str | None = None) -> str:
-    """A hash over a module and all modules of fallline that it imports, directly or not, but those of `without`."""
+    """A hash over a module and all modules of fallline that it imports, directly or not, but those of `without`.
+
+    The aliases of earlier releases change no result, so they are left out too.
+    """
+    skipped = tuple(f"{package}." for package in ("fallline._deprecated", without) if package)
     pending, sources = [module], {}
     while pending:
         name = pending.pop()
-        if name not in sources and not (without and f"{name}.".startswith(f"{without}.")):
+        if name not in sources and not f"{name}.".startswith(skipped):
             sources[name], imported = _read(name)
             pending += imported
     return _hash(sources)

@@ -9,6 +9,7 @@ import traceback
 import warnings
 from collections.abc import Sequence
 
+from .._deprecated import serve_old_names
 from ..core.checkpoint import CheckpointError
 from ..core.errors import InputError
 from ..data.reading import printable
@@ -85,3 +86,6 @@ def _fail(code: int, message: str, error: BaseException, debug: bool) -> int:
         traceback.print_exception(error)
     print(printable(f"fallline: {' '.join(message.split())}"), file=sys.stderr)
     return code
+
+
+serve_old_names(__name__)

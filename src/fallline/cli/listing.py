@@ -8,7 +8,7 @@ import inspect
 from collections.abc import Mapping
 from typing import Any
 
-from .._deprecated.json_keys import old_method_keys
+from .._deprecated import old_method_keys
 from ..claims.evidence import claims_of, committed, is_stale
 from ..claims.labels import Label, label, outcome
 from ..claims.registry import Entry, catalog, entry

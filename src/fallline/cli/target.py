@@ -19,6 +19,7 @@ import optax
 from jaxtyping import Array, PyTree
 from optax import contrib
 
+from .._deprecated import current_options, current_solver_name
 from ..claims.registry import catalog
 from ..core.errors import InputError, check_choice
 from ..core.optimizer import optimizer
@@ -247,12 +248,14 @@ def choose_solver(name: str, chosen: Mapping[str, Any], seed: int) -> Solver:
 
     **Raises:** `InputError` for an unknown name, or an option that cannot be used.
     """
+    name = current_solver_name(name)
     kebab, snake = name.replace("_", "-"), name.replace("-", "_")
     ours = {found: row for row in catalog().values() for found, kind in row.kinds.items() if kind in _SOLVERS}
     ready = optax_factories()
     if snake not in ours and snake not in ready:
         check_choice("--with", name, [known.replace("_", "-") for known in (*ours, *ready)])
     factory = ready[snake] if snake in ready else ours[snake].load(snake)
+    chosen = current_options(factory, chosen)
     parameters = inspect.signature(factory).parameters
     for option in chosen:
         check_choice(f"option of {kebab}", option, parameters)

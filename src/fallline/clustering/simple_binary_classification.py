@@ -35,6 +35,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from .._deprecated import serve_old_names
 from ..core import trees
 from ..core.errors import InputError, check_flag
 from ..core.inputs import as_float64, check_finite
@@ -108,3 +109,6 @@ def simple_binary_classification(
     center, directions, thresholds = model.projections_[0]
     model.projections_[0] = compared.center + center / compared.stretch, directions * compared.stretch, thresholds
     return model
+
+
+serve_old_names(__name__)

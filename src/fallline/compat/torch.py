@@ -53,10 +53,12 @@ _CLASSES = {
 }
 
 
-def __getattr__(name: str) -> Any:
-    if name in _CLASSES:
-        return getattr(importlib.import_module(f".{_CLASSES[name]}", __package__), name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+if not TYPE_CHECKING:  # or a type checker would accept any name
+
+    def __getattr__(name: str) -> Any:
+        if name in _CLASSES:
+            return getattr(importlib.import_module(f".{_CLASSES[name]}", __package__), name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def problem(module: Any, loss: Callable[[Any], Any], **declared: Any) -> tuple[Oracles, dict[str, np.ndarray]]:

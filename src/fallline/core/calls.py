@@ -10,6 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Int
 
+from .._deprecated import accepts_counts_by_position, accepts_weights
 from .errors import InputError, check_choice, check_nonnegative, is_traced
 
 __all__ = ["COST", "Calls", "cost_vector", "exact", "laps_between", "saturated", "strong", "with_laps"]
@@ -28,6 +29,7 @@ class Calls(eqx.Module):
 
     counts: dict[str, Int[Array, ""] | int]
 
+    @accepts_counts_by_position
     def __init__(self, **counts: Any):
         self.counts = {**dict.fromkeys(COST, 0), **counts}
 
@@ -50,6 +52,7 @@ class Calls(eqx.Module):
         """The names of the counted oracles: those of `COST`, then others. (JAX sorts the keys of a dictionary.)"""
         return (*COST, *(name for name in self.counts if name not in COST))
 
+    @accepts_weights
     def cost(self, prices: Mapping[str, float] = COST, minibatch_share: float = 1.0) -> Any:
         """The cost of all calls, in gradients of the full objective.
 

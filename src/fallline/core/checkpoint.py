@@ -15,6 +15,7 @@ from typing import Any
 import jax
 from jaxtyping import PyTree
 
+from .._deprecated import accepts_header, serve_old_names
 from . import shard_files
 from .array_file import PART, CheckpointError, named, read_arrays, remove, write_arrays
 from .errors import InputError, check_nonnegative, warn
@@ -90,6 +91,7 @@ class Checkpoint:
             remove(old)
             shutil.rmtree(old.with_suffix(shard_files.SUFFIX), ignore_errors=True)
 
+    @accepts_header
     def load(self) -> SavedRun | None:
         """The newest checkpoint; None where there is none yet.
 
@@ -194,3 +196,6 @@ def _is_divided(leaf: Any) -> bool:
 def _seconds() -> float:
     """A clock that does not count the time of compiling, so that the first checkpoint has more than the first step."""
     return time.perf_counter() - compile_clock.seconds
+
+
+serve_old_names(__name__)

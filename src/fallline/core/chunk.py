@@ -18,6 +18,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
+from .._deprecated import serve_old_names
 from . import trees
 from ._bounded_jit import BoundedProgram
 from .calls import Calls, laps_between, strong, with_laps
@@ -483,3 +484,6 @@ def compiled_estimate(leaves: list[Any], state: Any, *, static: Static) -> tuple
     """`finish` on the subsample of the records, for a problem without `aux`."""
     measures, calls = measure(static.join(leaves)[0], state, trees.real_dtype(state.x), estimates=True)
     return measures, None, strong(calls)
+
+
+serve_old_names(__name__)

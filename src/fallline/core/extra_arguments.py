@@ -17,6 +17,7 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import PyTree
 
+from .._deprecated import serve_old_names
 from . import trees
 from .errors import InputError
 
@@ -125,3 +126,6 @@ def _filled(cell: Any) -> bool:
     except ValueError:  # a variable that is not assigned yet
         return False
     return True
+
+
+serve_old_names(__name__)

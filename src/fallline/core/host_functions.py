@@ -15,6 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Float, PyTree
 
+from .._deprecated import serve_old_names
 from ._differences import noise_level, partial_derivative
 from .calls import Calls
 from .errors import FalllineError, InputError, in_one_line
@@ -227,3 +228,6 @@ def _directions(n: int) -> Iterator[Vector]:
         v = draw.standard_normal(n)
         yield v / np.linalg.norm(v)
         yield np.eye(1, n, int(draw.integers(n)))[0]
+
+
+serve_old_names(__name__)

@@ -11,6 +11,7 @@ from typing import Any
 
 from jaxtyping import Array, PyTree
 
+from .._deprecated import serve_old_names
 from .checkpoint import Checkpoint, Keeper
 from .debugging import allows_nonfinite
 from .errors import InputError, check_flag
@@ -131,3 +132,6 @@ def _solve(
         return solution.raise_for_status()
     warn_if_diverged(solution.status)
     return solution
+
+
+serve_old_names(__name__)

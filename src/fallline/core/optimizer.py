@@ -13,6 +13,7 @@ import numpy as np
 import optax
 from jaxtyping import Array, PyTree
 
+from .._deprecated import renamed_attributes, with_current_keywords
 from . import optax_protocols, trees
 from .calls import COST, Calls
 from .errors import (
@@ -42,6 +43,7 @@ class OptimizerState(State):
     iterate: Any = None
 
 
+@renamed_attributes(extra="extra_arguments")
 class Optimizer(Solver):
     """Runs an Optax transformation: gradient, `update`, `apply_updates`.
 
@@ -363,6 +365,7 @@ def optimizer(factory: Callable | optax.GradientTransformation, /, **options: An
     if not callable(factory):
         raise InputError("factory", type(factory).__name__, "an Optax factory such as optax.adam, or a transformation")
     label = getattr(factory, "__name__", type(factory).__name__)
+    options = with_current_keywords(factory, options)
     parameters = inspect.signature(factory).parameters
     if not any(p.kind is p.VAR_KEYWORD for p in parameters.values()):
         for name in options:

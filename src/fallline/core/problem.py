@@ -16,6 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
+from .._deprecated import accepts_rebuild_alone, adapt_old_problem, serve_old_names
 from . import inputs, trees
 from ._row_blocks import block_size, gradient_in_blocks, losses_in_blocks, scattered_rows, subsample_size
 from .calls import COST, Calls
@@ -60,6 +61,10 @@ class Problem(eqx.Module):
     oracles: ClassVar[frozenset[str]] = frozenset({"value", "gradient", "hvp"})
     measures: ClassVar[tuple[str, ...]] = ("value", "gradient_norm")
     measuring: ClassVar[Calls] = Calls(gradient=1)
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        adapt_old_problem(cls)
 
     def measure(self, x: PyTree) -> dict[str, Float[Array, ""]]:
         """A real scalar for each of `measures`."""
@@ -142,6 +147,7 @@ class Problem(eqx.Module):
         """The running statistics of a network with the parameters `x`; see `core.model_state`."""
         return None
 
+    @accepts_rebuild_alone
     def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Problem:
         """The same problem for a point `x` made of arrays only; `rebuild` gives it the form of the user's."""
         return self
@@ -386,3 +392,6 @@ class _Minibatch(Problem):
 
     def value(self, x: PyTree) -> Float[Array, ""]:
         return jnp.mean(self.parent.losses(x, self.batch))
+
+
+serve_old_names(__name__)

@@ -15,6 +15,7 @@ from typing import Any
 
 import jax
 
+from .._deprecated import accepts_measures_as_fields
 from .errors import InputError, warn
 
 __all__ = ["Bar", "Progress", "check_progress", "compile_clock", "interruptible", "warn_if_uninterruptible"]
@@ -42,6 +43,9 @@ class _CompileClock:
 compile_clock = _CompileClock()
 
 
+@accepts_measures_as_fields(
+    "step steps value gradient_norm seconds point", state=lambda: None, problem=None, solver=None
+)
 @dataclasses.dataclass(frozen=True)
 class Progress:
     """What a callback receives about twice a second.

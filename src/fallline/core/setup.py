@@ -11,6 +11,7 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
+from .._deprecated import renamed_attributes
 from . import trees
 from .binding import check_needs
 from .chunk import Plan, Settings, state_measures
@@ -26,6 +27,7 @@ _MOST_STEPS = 2**31 - 1
 _SMALL = 100_000  # numbers in point and data with which a run takes milliseconds
 
 
+@renamed_attributes(numbers="settings")
 @dataclasses.dataclass(frozen=True)
 class Setup:
     """The checked arguments of a run, with all numbers as arrays.

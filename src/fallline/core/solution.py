@@ -11,6 +11,7 @@ import jax.core
 import numpy as np
 from jaxtyping import PyTree
 
+from .._deprecated import accepts_measures_as_fields
 from ._proof import Proof
 from .calls import Calls
 from .errors import InputError, RunError, is_traced
@@ -21,6 +22,7 @@ from .status import Status
 __all__ = ["Solution"]
 
 
+@accepts_measures_as_fields("x value gradient_norm status steps history calls seconds compile_seconds state aux")
 class Solution(eqx.Module, Result):
     """The result of a run. It is a pytree: `jit` can return it and `vmap` can batch it.
 

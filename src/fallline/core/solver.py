@@ -12,6 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
+from .._deprecated import adapt_old_state
 from . import trees
 from .calls import Calls, strong
 from .problem import Problem
@@ -44,6 +45,10 @@ class State(eqx.Module):
     gradient_norm: Any = None
     batch_value: Any = None
     done: Any = None
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        adapt_old_state(cls, State)
 
     @property
     def has_given_up(self) -> Array | bool:

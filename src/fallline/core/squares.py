@@ -8,6 +8,7 @@ from typing import ClassVar
 import jax.numpy as jnp
 from jaxtyping import Array, Float, PyTree
 
+from .._deprecated import serve_old_names
 from .calls import COST
 from .problem import Problem
 
@@ -31,3 +32,6 @@ class LeastSquares(Problem):
     def prices(self) -> Mapping[str, float]:
         """The common cost weights, and that of `tangent`, the derivative of all residuals along one direction."""
         return {**COST, "tangent": 1.0}
+
+
+serve_old_names(__name__)

@@ -9,6 +9,8 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
+from .._deprecated import serve_old_names
+
 __all__ = [
     "cast_like",
     "coordinate_names",
@@ -139,3 +141,6 @@ def unflatten(vector: Array | np.ndarray, like: PyTree) -> PyTree:
             at += a.size
         out.append(piece.astype(a.dtype))
     return jax.tree.unflatten(treedef, out)
+
+
+serve_old_names(__name__)

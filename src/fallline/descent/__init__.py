@@ -1,5 +1,6 @@
 """Unconstrained optimization: gradient methods, preconditioners, and escape from saddle points."""
 
+from .._deprecated import keep_module_attributes
 from .adadagrad import adadagrad, adagrad, adagrad_norm, scale_by_adagrad, scale_by_adagrad_norm
 from .adaptive_saddle_escape import (
     Isotropy,
@@ -96,3 +97,18 @@ __all__ = [
     "theory_inner_steps",
     "theory_parameters",
 ]
+
+# In the first release these names were the modules, not the functions.
+keep_module_attributes(
+    adadagrad,
+    adaptive_saddle_escape,
+    batch_size_learning_rates,
+    curvature_learner,
+    diffgrad,
+    last_iterate,
+    m_fac,
+    perturbed_gradient_descent,
+    psgd_lie_groups,
+    rapgrad_rapdual,
+    target_surrogate,
+)

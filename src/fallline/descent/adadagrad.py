@@ -53,6 +53,7 @@ import numpy as np
 import optax
 from jaxtyping import Array, Float, Int, PyTree
 
+from .._deprecated import renamed_keywords
 from ..core import trees
 from ..core.calls import Calls, strong
 from ..core.errors import InputError, check_flag, check_nonnegative, check_positive, check_rate, is_traced
@@ -318,6 +319,7 @@ def _by_samples(schedule: Callable[[Array], Any], initial_accumulator: Any) -> A
     return optax.chain(scale_by_adagrad_norm(initial_accumulator), by_samples(schedule))
 
 
+@renamed_keywords(learning_rate="step_size")
 def adadagrad(
     step_size: float | Callable[[Array], Any] | None = None,
     *,

@@ -50,6 +50,7 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, ArrayLike, Float, Int, PyTree
 
+from .._deprecated import accepts_kind_first, renamed_hyperparameters, renamed_keywords
 from ..core.errors import InputError, check_choice, check_count, check_nonnegative, check_positive, check_rate
 from ..parts._ignored import differs, warn_ignored
 from ..parts.mirror import Euclidean, Mirror, check_moment
@@ -82,6 +83,8 @@ def two_phase(t: Array, steps: Any, mu: Any, shift: Any) -> Array:
     return 2 / (mu * (2 * (1 + shift) + jnp.maximum(t - jnp.ceil(steps / 2), 0)))
 
 
+@renamed_keywords(eta="learning_rate")
+@accepts_kind_first
 def last_iterate_schedule(
     learning_rate: float | None = None,
     steps: int | None = None,
@@ -179,6 +182,8 @@ def prox_mirror(
     return optax.GradientTransformation(init, update)
 
 
+@renamed_hyperparameters(eta="learning_rate")
+@accepts_kind_first
 def last_iterate(
     learning_rate: float | None = None,
     steps: int | None = None,

@@ -46,6 +46,7 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, Int, PyTree
 
+from .._deprecated import renamed_hyperparameters
 from ..core import trees
 from ..core.errors import (
     InputError,
@@ -76,6 +77,7 @@ class PSGDState(NamedTuple):
     fits: tuple[Fit, ...]
 
 
+@renamed_hyperparameters(seed="key")
 def scale_by_psgd(
     curvature: Curvature = "newton",
     group: Group | Callable[[Array], Group] | None = None,
@@ -187,6 +189,7 @@ def scale_by_psgd(
     return optax.GradientTransformationExtraArgs(init, newton if curvature == "newton" else fisher)
 
 
+@renamed_hyperparameters(seed="key")
 def psgd_lie_groups(
     learning_rate: optax.ScalarOrSchedule,
     curvature: Curvature = "newton",

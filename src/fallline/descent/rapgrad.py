@@ -41,6 +41,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, Int, PyTree
 
+from .._deprecated import serve_old_names
 from ..core import trees
 from ..core.calls import Calls
 from ..core.errors import InputError, check_count, check_positive, is_traced, warn
@@ -295,3 +296,6 @@ def _row(i: Int[Array, ""], points: PyTree, duals: PyTree) -> tuple[Array, PyTre
         return jax.tree.map(lambda a: jax.lax.dynamic_index_in_dim(a, i, 0, keepdims=False), rows)
 
     return i, get(points), get(duals)
+
+
+serve_old_names(__name__)

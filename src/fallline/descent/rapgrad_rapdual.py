@@ -54,6 +54,7 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Int, PyTree
 
+from .._deprecated import renamed_attributes
 from ..core import trees
 from ..core.calls import Calls, strong
 from ..core.errors import InputError, check_count, check_flag
@@ -68,6 +69,7 @@ from .rapgrad import Center, Moduli, RaGrad, check_moduli
 __all__ = ["ProximalPoint", "rapgrad_rapdual"]
 
 
+@renamed_attributes(component_calls="calls.component or calls.block")
 class ProximalState(State):
     """`x` is the center; `value` and `gradient_norm` are None with a warm start.
 

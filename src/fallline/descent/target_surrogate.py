@@ -56,6 +56,7 @@ import numpy as np
 import optax
 from jaxtyping import Array, Float, Int, PyTree
 
+from .._deprecated import renamed_attributes, renamed_keywords, serve_old_names
 from ..core import trees
 from ..core.calls import Calls, strong
 from ..core.errors import InputError, check_choice, check_count, check_fraction, check_nonnegative, check_positive
@@ -210,6 +211,7 @@ def divergence(mirror: str, before: Float[Array, "rows ..."], change: Float[Arra
     return jnp.sum(change**2) / 2
 
 
+@renamed_attributes(target_gradients="calls.target_gradient")
 class TargetState(State):
     """`value`, `gradient_norm` and `seen` are for `x` and all examples; None with minibatches."""
 
@@ -217,6 +219,7 @@ class TargetState(State):
     seen: Pass | None
 
 
+@renamed_attributes(eta="step_size")
 class TargetSurrogate(Solver):
     """See the module's docstring for the algorithm and the names."""
 
@@ -326,6 +329,7 @@ def armijo(step_size: float = 10.0, *, c: float = 0.5, decrease: float = 0.9, ex
     return optimizer(backtracking_descent, step_size=step_size, c=c, decrease=decrease, expand=expand)
 
 
+@renamed_keywords(eta="step_size")
 def target_surrogate(
     step_size: float,
     *,
@@ -379,3 +383,6 @@ def target_surrogate(
     elif horizon is not None:
         raise InputError("horizon", horizon, f"None with the schedule '{schedule}', which does not use it")
     return TargetSurrogate(step_size, inner_steps, horizon, tolerance, inner, schedule, mirror)
+
+
+serve_old_names(__name__)

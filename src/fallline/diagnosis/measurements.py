@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from jaxtyping import Bool, Float, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.errors import InputError
 from .batches import mismatched
 from .training import Stopped, Training
@@ -195,3 +196,6 @@ def dependence(training: Training, x: PyTree, batches: Sequence[int], matched: n
         return Estimate(0.0, 0.0)
     value, error = estimate(found - matched[[i in shuffled for i in batches]])
     return Estimate(value, error * _FEW.get(len(found), 1.0))
+
+
+serve_old_names(__name__)

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from jaxtyping import PyTree
 
+from .._deprecated import serve_old_names
 from ..core.errors import InputError
 from ..core.models import Model, adapt, is_torch_module
 from ..core.models._device_model import DeviceModel
@@ -233,3 +234,6 @@ def _steps(model: Any, optimizer: Any, state: Any, restarts: bool) -> Steps | No
     if optimizer is None and state is not None:
         raise InputError("optimizer", None, "the optimizer of the state: a state alone lacks the learning rate")
     return None if optimizer is None else OptaxSteps(optimizer, state, model.x)
+
+
+serve_old_names(__name__)

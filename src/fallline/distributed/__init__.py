@@ -1,5 +1,6 @@
 """Training with many workers, simulated or real: compression, lossy links, Byzantine workers, gossip, privacy."""
 
+from .._deprecated import keep_module_attributes
 from ..parts.averaging import Averaged
 from .aggregators import IterativeFiltering, Majority, Mean, Median, Total, TrimmedMean
 from .attacks import (
@@ -102,3 +103,6 @@ __all__ = [
     "topk_sparsified",
     "unreliable_network",
 ]
+
+# In the first release these names were the modules, not the functions.
+keep_module_attributes(byzantine_pgd, double_squeeze, mem_sgd, sign_sgd_majority_vote, topk_sparsified)

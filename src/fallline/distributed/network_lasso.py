@@ -49,6 +49,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Bool, Float, Int, PyTree
 
+from .._deprecated import renamed_keywords
 from ..core import inputs, loop, trees
 from ..core.binding import bind
 from ..core.calls import Calls, strong
@@ -337,6 +338,7 @@ class LassoOptions(TypedDict, total=False):
     standardize: bool
 
 
+@renamed_keywords(rounds="steps")
 def network_lasso_path(
     problem: Sharded,
     x0: PyTree,

@@ -15,6 +15,7 @@ from jax.experimental import multihost_utils
 from jax.extend.backend import register_backend_factory
 from jax.sharding import Mesh
 
+from .._deprecated import serve_old_names
 from .workers import mesh_of
 
 __all__ = ["Invitation", "join"]
@@ -89,3 +90,6 @@ def _stay_on_loopback() -> None:
 
     if config.cpu_collectives_implementation.value == "gloo":
         register_backend_factory("cpu", client, priority=0, fail_quietly=False)
+
+
+serve_old_names(__name__)

@@ -16,6 +16,7 @@ import numpy as np
 from jax.sharding import Mesh
 from jaxtyping import Array, Float, Int, PyTree
 
+from .._deprecated import accepts_rebuild_alone
 from ..core import model_state, trees
 from ..core._row_blocks import (
     block_size,
@@ -150,6 +151,7 @@ class Sharded(Problem):
     def label(self) -> str:
         return f"Sharded({getattr(self.loss, '__name__', type(self.loss).__name__)})"
 
+    @accepts_rebuild_alone
     def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Sharded:
         return eqx.tree_at(lambda p: p.rebuild, self, rebuild, is_leaf=lambda leaf: leaf is None)
 

@@ -37,6 +37,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
+from .._deprecated import accepts_box
 from ..core import trees
 from ..core.calls import Calls
 from ..core.errors import InputError, check_count, check_nonnegative, check_positive
@@ -141,6 +142,7 @@ def _inputs(rows: PyTree) -> tuple[Array, Callable[[Array], PyTree]]:
     return leaves[place], lambda z: jax.tree.unflatten(structure, [*leaves[:place], z, *leaves[place + 1 :]])
 
 
+@accepts_box
 def fed_adversarial(
     step_size: Any = None,
     radius: float | None = None,

@@ -40,6 +40,7 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, Float, PyTree
 
+from .._deprecated import accepts_box
 from ..core import trees
 from ..core.calls import Calls
 from ..core.errors import InputError, check_count, check_nonnegative, check_positive
@@ -159,6 +160,7 @@ class FZooS(Federation):
         return dataclasses.replace(state, calls=state.calls + Calls(local_value=_FIRST * len(state.missed)))
 
 
+@accepts_box
 def fzoos(
     step_size: Any = None,
     *,

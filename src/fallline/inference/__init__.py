@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING, Any
 
+from .._deprecated import keep_module_attributes
 from .adversarial_learning import alice, gan, symmetric_vae
 from .adversarial_risk import (
     AdversarialRisk,
@@ -105,10 +106,16 @@ __all__ = [
 ]
 
 
-def __getattr__(name: str) -> Any:
-    """The estimator loads at its first use, since scikit-learn takes a second."""
-    if name == "ConfidenceRegressor":
-        from .estimators import ConfidenceRegressor
+if not TYPE_CHECKING:  # or a type checker would accept any name
 
-        return ConfidenceRegressor
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    def __getattr__(name: str) -> Any:
+        """The estimator loads at its first use, since scikit-learn takes a second."""
+        if name == "ConfidenceRegressor":
+            from .estimators import ConfidenceRegressor
+
+            return ConfidenceRegressor
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+# In the first release these names were the modules, not the functions.
+keep_module_attributes(adversarial_risk, sgld_generalization)

@@ -51,6 +51,7 @@ import numpy as np
 import optax
 from jaxtyping import Array, Bool, Float, Int, PyTree
 
+from .._deprecated import renamed_hyperparameters
 from ..core import trees
 from ..core.errors import InputError, check_count, check_fraction, check_nonnegative, check_positive, is_traced
 from ..core.extra_arguments import require
@@ -90,6 +91,7 @@ class SamplerState(NamedTuple):
 # ---- the transformations ---------------------------------------------------------------------------
 
 
+@renamed_hyperparameters(seed="key")
 def sgld(
     learning_rate: optax.ScalarOrSchedule,
     clip: float = 1.0,
@@ -118,6 +120,7 @@ def sgld(
     return _sampler(learning_rate, clip, temperature, noise, key, None)
 
 
+@renamed_hyperparameters(seed="key")
 def sghmc(
     learning_rate: optax.ScalarOrSchedule,
     clip: float = 1.0,

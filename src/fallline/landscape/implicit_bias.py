@@ -44,6 +44,7 @@ from jax.flatten_util import ravel_pytree
 from jaxtyping import Array, Float, PyTree
 from scipy.optimize import linprog, nnls
 
+from .._deprecated import renamed_keywords
 from ..core import trees
 from ..core.errors import InputError, check_choice, check_flag, check_rate, is_traced
 from ..core.inputs import as_float64, as_floats
@@ -89,6 +90,7 @@ class Interpolation(Result):
         return self.summary(f"the solution of least divergence from the start, {self.divergence:.6g}")
 
 
+@renamed_keywords(start="x0")
 def implicit_bias(X: Any, y: Any, mirror: Mirror | None = None, x0: Any = None) -> Interpolation:
     """The weights that mirror descent on least squares ends at, found without running it.
 

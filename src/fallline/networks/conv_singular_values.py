@@ -39,6 +39,7 @@ import numpy as np
 import optax
 from jaxtyping import Array, Complex, Float, Int, PyTree
 
+from .._deprecated import renamed_keywords
 from ..core.compiling import sized
 from ..core.errors import InputError, check_choice, check_count, check_counts, check_flag, check_positive, warn
 from ..core.inputs import as_floats
@@ -89,6 +90,7 @@ def _singular_values(kernel: Array, input_shape: tuple[int, int]) -> Array:
     return jnp.sort(jnp.repeat(values, times, axis=1, total_repeat_length=width).ravel(), descending=True)
 
 
+@renamed_keywords(rounds="steps")
 def clip_conv_norm(
     kernel: Float[Array, "h w a b"],
     input_shape: tuple[int, int],
@@ -138,6 +140,7 @@ class _Steps(NamedTuple):
     taken: Int[Array, ""]
 
 
+@renamed_keywords(rounds="steps")
 def project_conv_norm(
     bound: float,
     input_shape: tuple[int, int],

@@ -41,6 +41,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from .._deprecated import renamed_keywords
 from ..core.errors import InputError, check_count, check_flag, check_nonnegative, check_positive
 from ..core.memory import check_allocation
 from ..core.result import Quality, Result
@@ -126,6 +127,7 @@ class ConvexNetwork(Result):
         return self.summary(f"{words}; no network has less than {self.bound:.6g}")
 
 
+@renamed_keywords(start="x0")
 @model_named("x0")
 def convex_relu(
     x: Any,

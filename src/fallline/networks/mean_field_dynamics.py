@@ -40,6 +40,7 @@ import numpy as np
 import optax
 from jaxtyping import Array, Float, Int, PyTree
 
+from .._deprecated import renamed_hyperparameters
 from ..core import trees
 from ..core.errors import InputError, check_nonnegative, check_rate
 from ..core.inputs import as_floats
@@ -172,6 +173,7 @@ class NoisyState(NamedTuple):
     key: Array
 
 
+@renamed_hyperparameters(seed="key")
 def mean_field_sgd(
     learning_rate: optax.ScalarOrSchedule,
     units: PyTree,

@@ -43,6 +43,7 @@ import numpy as np
 import optax
 from jaxtyping import Array, Bool, Float, Int, PyTree
 
+from .._deprecated import renamed_hyperparameters
 from ..core import trees
 from ..core.errors import InputError, check_choice, check_count, check_nonnegative
 from ..parts.sampling import key_of
@@ -64,6 +65,7 @@ class BirthDeathState(NamedTuple):
     inner: Any
 
 
+@renamed_hyperparameters(seed="key")
 def birth_death(
     optimizer: optax.GradientTransformation,
     units: PyTree,

@@ -21,6 +21,7 @@ import numpy as np
 from jax.tree_util import Partial
 from jaxtyping import Array, Bool, Float
 
+from .._deprecated import accepts_box
 from ..core import inputs, trees
 from ..core.compiling import sized
 from ..core.errors import InputError, check_choice, check_count, check_flag, in_one_line
@@ -68,6 +69,7 @@ class RobustAccuracy:
         return "\n".join(lines)
 
 
+@accepts_box
 def robust_accuracy(
     model: Any,
     X: Any,

@@ -44,6 +44,7 @@ import numpy as np
 from jax.tree_util import Partial
 from jaxtyping import Array
 
+from .._deprecated import accepts_box
 from ..core import trees
 from ..core.errors import InputError, check_nonnegative, is_traced
 from ..core.inputs import is_nnx_module, split
@@ -56,6 +57,7 @@ from ..parts.attack import box_of, worst_inputs
 __all__ = ["adversarial"]
 
 
+@accepts_box
 def adversarial(
     loss: Callable[..., Any],
     radius: Any,

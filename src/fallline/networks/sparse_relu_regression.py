@@ -45,6 +45,7 @@ import numpy as np
 import optax
 from jaxtyping import Array, Float
 
+from .._deprecated import renamed_keywords
 from ..core import trees
 from ..core.compiling import sized
 from ..core.errors import InputError, check_count
@@ -166,6 +167,7 @@ class SparseRegression(Result):
         return self.summary(words + (": no better than the mean" if self.error >= 1 else ""))
 
 
+@renamed_keywords(start="x0")
 @model_named("x0")
 def sparse_relu(
     X: Any, y: Any, *, x0: Any = None, nonzeros: int | None = None, starts: int = 2, steps: int = 3000, key: Any = 0

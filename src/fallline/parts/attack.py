@@ -26,6 +26,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float
 
+from .._deprecated import accepts_box
 from ..core import trees
 from ..core.compiling import sized
 from ..core.errors import InputError, check_count, check_nonnegative, is_traced
@@ -38,6 +39,7 @@ __all__ = ["box_of", "worst_inputs"]
 _FALL = 0.75  # the lengths' sum is infinite, so that no start is too far; that of their squares is not
 
 
+@accepts_box
 def worst_inputs(
     loss: Callable[[Array], Array],
     x: Float[Any, "rows ..."],

@@ -27,6 +27,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Bool, Float, Int
 
+from .._deprecated import serve_old_names
 from ..core import trees
 from ..core.calls import Calls
 from ..core.compiling import SizedProgram
@@ -216,3 +217,6 @@ def _check_centers(name: str, x: Any, data: Any) -> None:
     is_real = hasattr(x, "dtype") and jnp.issubdtype(x.dtype, jnp.floating)
     if not is_real or x.ndim != 2 or x.shape[1] != d or not 1 <= x.shape[0] <= n:
         raise InputError(name, trees.describe(x), f"centers: a real floating array of shape (k, {d}), k from 1 to {n}")
+
+
+serve_old_names(__name__)

@@ -10,6 +10,8 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, Int
 
+from .._deprecated import serve_old_names
+
 __all__ = [
     "Lanczos",
     "conjugate_gradient",
@@ -342,3 +344,6 @@ def least_singular_value(rows: Float[Array, "m n"]) -> Float[Array, ""]:
         return jnp.zeros((), rows.dtype)
     inverse = jax.scipy.linalg.solve_triangular(jnp.linalg.qr(rows, mode="r"), jnp.eye(size, dtype=rows.dtype))
     return jnp.where(jnp.isfinite(inverse).all() | jnp.isnan(rows).any(), 1 / jnp.linalg.norm(inverse, 2), 0)
+
+
+serve_old_names(__name__)

@@ -35,6 +35,7 @@ import numpy as np
 import optax
 from jaxtyping import Array, ArrayLike, Float, PyTree
 
+from .._deprecated import renamed_attributes, renamed_keywords
 from ..core import inputs, trees
 from ..core.errors import InputError, check_choice, check_nonnegative, check_positive, is_traced
 
@@ -149,6 +150,7 @@ class _Projection(Prox):
         return jax.tree.map(lambda a, b: a.astype(b.dtype), self.project(jax.tree.map(_widen, v)), v)
 
 
+@renamed_attributes(low="lower", high="upper")
 class Box(_Projection):
     """The real points with lower ≤ x ≤ upper in each entry.
 
@@ -162,6 +164,7 @@ class Box(_Projection):
     lower: PyTree
     upper: PyTree
 
+    @renamed_keywords(low="lower", high="upper")
     def __init__(self, lower: PyTree = -np.inf, upper: PyTree = np.inf):
         for name, bound in (("lower", lower), ("upper", upper)):
             kinds = [np.asarray(leaf).dtype for leaf in jax.tree.leaves(bound) if not is_traced(leaf)]

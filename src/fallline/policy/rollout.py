@@ -12,6 +12,7 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Bool, Float, PyTree
 
+from .._deprecated import serve_old_names
 from ..core import trees
 from ..core.calls import COST, Calls, strong
 from ..core.chunk import choose
@@ -250,3 +251,6 @@ class EpisodeSolver(Solver):
             "batch_value": jnp.where(is_sound, value, jnp.nan),
             "done": state.done,
         }
+
+
+serve_old_names(__name__)

@@ -19,6 +19,7 @@ import numpy as np
 import optax
 from jaxtyping import Array, Float
 
+from .._deprecated import accepts_seed_at
 from ..core.errors import InputError, check_choice, check_count, check_positive
 from ..core.optimizer import optimizer
 from ..data.files import read_patterns
@@ -41,6 +42,7 @@ _LOSSES = {name: loss for name, loss in LOSSES.items() if loss.phaseless}
 _MEASUREMENTS = 15e6  # pixels times patterns that a run holds in 4 GB
 
 
+@accepts_seed_at(3)
 def coded_diffraction(
     data: str | None = None,
     loss: str = "truncated-amplitude",

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 from jaxtyping import Float
 
+from .._deprecated import accepts_seed_at
 from ..core.errors import InputError, check_count, check_positive, is_traced, warn
 from ..data.matrices import Labeled, Observed, load_matrix
 from ..data.packaged import indian_pines
@@ -34,6 +35,7 @@ _MOST_SHOWN = 4_000_000
 _MOST_WRITTEN = 50_000_000  # entries; their CSV file has about a gigabyte
 
 
+@accepts_seed_at(4)
 def missing_entries(
     data: str | None = None,
     rank: int = 3,

@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING
 
+from .._deprecated import serve_old_names
 from .convotron import OneFilter, convotron, filter_from_moments, patch_indices
 from .deconvolution.bilinear import Convolutions, Pair, pair_distance
 from .deconvolution.blind_deconvolution import blind_deconvolution
@@ -152,10 +153,15 @@ __all__ = [
 ]
 
 
-def __getattr__(name: str) -> type:
-    """Estimators load at their first use, since scikit-learn takes a second."""
-    if name in ("LowRankImputer", "RatingPredictor", "RobustLowRank"):
-        from .low_rank import estimators
+if not TYPE_CHECKING:  # or a type checker would accept any name
 
-        return getattr(estimators, name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    def __getattr__(name: str) -> type:
+        """Estimators load at their first use, since scikit-learn takes a second."""
+        if name in ("LowRankImputer", "RatingPredictor", "RobustLowRank"):
+            from .low_rank import estimators
+
+            return getattr(estimators, name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+serve_old_names(__name__)

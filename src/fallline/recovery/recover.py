@@ -15,6 +15,7 @@ import numpy as np
 import optax
 from jaxtyping import Array, PyTree
 
+from .._deprecated import renamed_keywords
 from ..core import loop, trees
 from ..core._keys import folded_key
 from ..core.checkpoint import Checkpoint
@@ -43,6 +44,7 @@ _TOLERANCE = 1e-8  # for the norm of the gradient, relative to the size of the s
 _ROUNDING = 8  # times the machine epsilon is the smallest tolerance; gradients were seen to fall below 5 times
 
 
+@renamed_keywords(init="x0")
 def recover(
     op: Any,
     y: Array,
@@ -172,6 +174,7 @@ def _stored_rule(checkpoint: Any, default: StoppingRule | None) -> StoppingRule 
     return gradient_norm(float(stored[1])) if is_rounding or first_format(checkpoint) == 1 else None
 
 
+@renamed_keywords(init="x0")
 def begin(problem: Recovery, x0: Any, key: Array) -> PyTree:
     """The starting point from `x0`: a name, a function or a point.
 

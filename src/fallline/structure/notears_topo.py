@@ -46,6 +46,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from .._deprecated import renamed_keywords
 from ..core.errors import InputError, check_choice, check_count, check_nonnegative, check_positive, warn
 from ..core.setup import check_key
 from ..core.status import Ending
@@ -67,6 +68,7 @@ _UNEVEN = 5.0  # from this ratio of two variables' errors on, their units decide
 _EQUAL = 1e-4  # relative difference of the largest and least standard deviation up to which data count as standardized
 
 
+@renamed_keywords(start="x0")
 def notears_topo(
     X: Any,
     *,

@@ -10,6 +10,7 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float
 
+from .._deprecated import serve_old_names
 from ..core.calls import Calls
 from ..core.problem import Problem
 from ..parts.nets import Perceptron
@@ -121,3 +122,6 @@ def _distance(x: Float[Array, "n d"], y: Float[Array, "n d"], fit: str) -> Float
         return jnp.mean(sum(jnp.exp(-squares / (2 * width)) for width in _WIDTHS))
 
     return near(x, x) - 2 * near(x, y)
+
+
+serve_old_names(__name__)

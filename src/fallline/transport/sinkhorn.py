@@ -15,6 +15,7 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array
 
+from .._deprecated import renamed_keywords
 from ..core import trees
 from ..core.compiling import sized
 from ..core.errors import InputError, check_count, check_positive, is_transformed
@@ -29,6 +30,7 @@ _CHUNK = 2**31  # entries of the plan that are updated between two looks at Ctrl
 _SHARED = 20  # updates by one matrix of exponentials
 
 
+@renamed_keywords(start="x0")
 def sinkhorn(
     costs: Cost,
     a: Any = None,

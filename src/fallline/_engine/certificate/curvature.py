@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from ..._deprecated import serve_old_names
 from ...core.certificate import Verdict
 from .examination import Examination
 from .newton_step import Newton, newton
@@ -72,3 +73,6 @@ def claimed(at: Examination, verdict: Verdict, reason: str, near: Newton | None,
     if near is not None and near.proves:
         at.facts.update(distance=near.distance)
     return Finding(verdict, reason + at.way_out(lower))
+
+
+serve_old_names(__name__)

@@ -13,6 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
+from ..._deprecated import serve_old_names
 from ...core import trees
 from ...core.calls import Calls
 from ...core.compiling import with_problem
@@ -200,3 +201,6 @@ def _newton_by_products(
 def _solve(problem: Problem, x: PyTree, deflate: Array, b: Array) -> tuple[Array, Array]:
     """The solution of H s = b orthogonal to the rows of `deflate`, and the number of products."""
     return conjugate_gradient(hessian_product(problem, x, deflate), jnp.zeros_like(b), b, _SOLVED, _SOLVE_STEPS)
+
+
+serve_old_names(__name__)

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from ..._deprecated import serve_old_names
 from ..problem.active_set import sizes_of
 from ..problem.matrices import Matrix, dense, entries, scaled, summed
 from ..problem.problem import HostProblem, relative_gaps
@@ -185,3 +186,6 @@ class SlackProblem:
         stationarity = np.linalg.norm(dual_residual[: self.n] / self.units) / self.scaling.objective
         excess = self.constraints.excess(self.x_of(point.v))
         return point.value / self.scaling.objective, float(stationarity), float(np.linalg.norm(excess))
+
+
+serve_old_names(__name__)

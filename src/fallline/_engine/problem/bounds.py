@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import PyTree
 
+from ..._deprecated import serve_old_names
 from ...core import inputs, trees
 from ...core._plain_calls import real_vector
 from ...core.errors import InputError, is_traced
@@ -94,3 +95,6 @@ def _flat(name: str, given: PyTree, x: PyTree, without: float, kinds: str = "fiu
             raise InputError(name, trees.describe(bound), expected)
         parts.append(part.ravel())
     return (jnp if is_traced(parts) else np).concatenate(parts).astype(dtype)
+
+
+serve_old_names(__name__)

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
+from ..._deprecated import serve_old_names
 from ..named_arrays import Arrays, joined, section
 from .matrices import Matrix, dense, is_dense, stacked, summed
 
@@ -192,3 +193,6 @@ def _assembled(
     from scipy import sparse
 
     return sparse.csr_array((data, (row, column)), shape=shape)
+
+
+serve_old_names(__name__)

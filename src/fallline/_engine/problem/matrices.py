@@ -10,6 +10,8 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
+from ..._deprecated import serve_old_names
+
 __all__ = [
     "SMALL",
     "as_csr",
@@ -137,3 +139,6 @@ def equilibrated(a: Matrix, sweeps: int = 8) -> np.ndarray:
             break
         factors /= np.sqrt(np.where(largest > 0, largest, 1))
     return factors
+
+
+serve_old_names(__name__)

@@ -11,6 +11,7 @@ import jax
 import numpy as np
 from jaxtyping import ArrayLike, PyTree
 
+from ..._deprecated import serve_old_names
 from ...core import inputs, trees
 from ...core.constrained import Constrained
 from ...core.constraint_forms import ConstraintSpec, listed
@@ -127,3 +128,6 @@ def _needs_32_bits(problem: HostProblem) -> bool:
         return False
     program = getattr(traced, "program", None) or getattr(traced, "model", None)
     return needs_32_bits(getattr(program, "jaxpr", None) or jax.make_jaxpr(traced.value)(problem.like).jaxpr)
+
+
+serve_old_names(__name__)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
+from ..._deprecated import renamed_keywords
 from ...core.errors import InputError
 from ...core.models.tensors import pytorch
 from ...descent import psgd_kron, psgd_lie_groups
@@ -43,6 +44,7 @@ class PSGD(NativeOptimizer):
     **Raises:** `InputError` for options of both forms together, and for sharded parameters in the 2019 form.
     """
 
+    @renamed_keywords(seed="key")
     def __init__(self, params: Iterable[Any], lr: float = 3e-3, curvature: str | None = None, **options: Any):
         if curvature is None and options.keys() & _LIE_GROUPS.keys():
             curvature = "fisher"

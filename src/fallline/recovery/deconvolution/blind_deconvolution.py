@@ -52,6 +52,7 @@ import equinox as eqx
 import numpy as np
 from jaxtyping import Array
 
+from ..._deprecated import renamed_keywords
 from ...core import trees
 from ...core.errors import InputError
 from ...core.inputs import as_floats
@@ -61,6 +62,7 @@ from .nonconvex_demixing import Deconvolved, nonconvex_demixing
 __all__ = ["blind_deconvolution"]
 
 
+@renamed_keywords(init="x0")
 def blind_deconvolution(
     codes: Any,
     data: Any,

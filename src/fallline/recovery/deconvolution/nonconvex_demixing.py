@@ -44,6 +44,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array
 
+from ..._deprecated import renamed_keywords
 from ...core import trees
 from ...core.compiling import one_off
 from ...core.errors import InputError, check_choice, check_positive, is_traced, warn
@@ -134,6 +135,7 @@ class Deconvolved(eqx.Module, Result):
         return self.summary(*lines)
 
 
+@renamed_keywords(init="x0")
 def nonconvex_demixing(
     codes: Any,
     data: Any,

@@ -59,6 +59,7 @@ import numpy as np
 import optax
 from jaxtyping import Array, Float, Int, PyTree
 
+from ..._deprecated import renamed_keywords
 from ...core import trees
 from ...core.checkpoint import Checkpoint
 from ...core.errors import InputError, check_choice, check_count, check_flag, check_nonnegative, check_positive, warn
@@ -162,6 +163,7 @@ def _checked_entries(
     return i, j, v, shape
 
 
+@renamed_keywords(init="x0")
 def matrix_completion(
     rows: Int[Array | np.ndarray, " m"],
     columns: Int[Array | np.ndarray, " m"],

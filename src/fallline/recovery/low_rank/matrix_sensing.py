@@ -52,6 +52,7 @@ import numpy as np
 import optax
 from jaxtyping import Array, PyTree
 
+from ..._deprecated import renamed_keywords
 from ...core.errors import InputError, check_choice, check_flag, check_nonnegative, check_positive, is_traced, warn
 from ...core.inputs import as_floats
 from ...core.optimizer import optimizer
@@ -101,6 +102,7 @@ _PSD_TOO = ("gradient", "scaled", "lbfgs")
 _BALANCED = ("gradient", "lbfgs")
 
 
+@renamed_keywords(init="x0")
 def matrix_sensing(
     op: Any,
     y: Array,

@@ -60,6 +60,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Bool, Float
 
+from ..._deprecated import accepts_solver_options, serve_old_names
 from ...core import trees
 from ...core.errors import InputError, check_flag, check_positive, is_traced, is_transformed
 from ...core.inputs import as_float64, as_floats, as_numpy, check_numbers
@@ -322,6 +323,7 @@ def trimmed_gradient(
     return TrimmedGradient(step_size, incoherence, tolerance)
 
 
+@accepts_solver_options("recovery:trimmed_gradient", data=("y", "rank"))
 def robust_pca(
     y: Any,
     rank: int,
@@ -453,3 +455,6 @@ def _on_host(
 
     result = as_given_or_standardized("y", solve, standardize, sizes, options, names)
     return result if seen is None else _with_open_lines(result, seen, rank)
+
+
+serve_old_names(__name__)

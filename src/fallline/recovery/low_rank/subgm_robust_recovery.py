@@ -52,6 +52,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float
 
+from ..._deprecated import accepts_solver_options
 from ...core import trees
 from ...core.errors import InputError, check_choice, check_count, check_positive, is_traced, is_transformed
 from ...core.inputs import as_floats
@@ -277,6 +278,7 @@ def subgradient(
     return SubGM(step_size, decay, tolerance, noise, schedule)
 
 
+@accepts_solver_options("recovery:subgradient", data=("op", "y", "rank"))
 def subgm_robust_recovery(
     op: Any,
     y: Array,

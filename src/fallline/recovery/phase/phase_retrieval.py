@@ -53,6 +53,7 @@ import numpy as np
 import optax
 from jaxtyping import Array, PyTree
 
+from ..._deprecated import renamed_keywords
 from ...core import trees
 from ...core.calls import Calls
 from ...core.errors import InputError, check_choice, check_flag, check_positive, is_traced, warn
@@ -189,6 +190,7 @@ METHODS: dict[str, Method] = {
 """The methods by name."""
 
 
+@renamed_keywords(init="x0")
 def phase_retrieval(
     op: Any,
     y: Array,

@@ -50,6 +50,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, Inexact
 
+from ..._deprecated import renamed_keywords
 from ...core import trees
 from ...core.compiling import QuickProgram
 from ...core.errors import InputError, check_choice, check_nonnegative
@@ -106,6 +107,7 @@ class Synchronized(Result):
         return self.summary(str(self.status), f"agreement of the pairs {self.agreement:.2g}, {about}", best)
 
 
+@renamed_keywords(init="x0")
 def phase_synchronization(
     pairs: Any,
     group: str | None = None,
