@@ -6,7 +6,7 @@ import math
 import pytest
 
 import fallline as fl
-from fallline.core.models._device_model import DeviceModel
+from fallline.diagnosis._device_model import DeviceModel
 from tiny_torch_models import seeded, torch, train  # noqa: F401
 
 pytestmark = pytest.mark.slow

@@ -23,6 +23,8 @@ MOVED_MODULES: dict[str, str] = {
     "clustering.k_means": "parts.k_means",
     "core.extra": "core.extra_arguments",
     "core.fingerprint": "core.tracing.fingerprint",
+    "core.models.torch_function": "networks._torch_function",
+    "core.models.torch_loss": "federated._torch_loss",
     "core.program": "core.tracing.program",
     "core.race": "solvers.race",
     "core.registry": "claims.registry",

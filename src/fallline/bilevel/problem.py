@@ -23,6 +23,7 @@ from ..core._row_blocks import block_size, mean_of_blocks, scattered_rows, subsa
 from ..core.calls import COST, Calls
 from ..core.errors import InputError, check_count, guard
 from ..core.problem import Problem
+from ..parts._power_iteration import power_iteration
 from ..parts.prox import Prox
 from .metric import MOST, solved
 
@@ -291,17 +292,17 @@ def curvature(gradient: Callable[[PyTree], PyTree], y: PyTree) -> tuple[Float[Ar
 
     With the vector that they end in, `followed` continues as y moves.
     """
-
-    def power(_: Any, carry: tuple[PyTree, Array]) -> tuple[PyTree, Array]:
-        return followed(lambda v: jax.jvp(gradient, (y,), (v,))[1], carry[0])
-
-    v = trees.normal_like(jax.random.key(0), y)
-    v, size = jax.lax.fori_loop(0, POWERS, power, (v, jnp.ones((), trees.real_dtype(y))))
+    start = trees.normal_like(jax.random.key(0), y)
+    v, size = _dominant_image(lambda v: jax.jvp(gradient, (y,), (v,))[1], start, POWERS)
     return jnp.where(size > 0, size, 1), v
 
 
 def followed(product: Callable[[PyTree], PyTree], v: PyTree) -> tuple[PyTree, Float[Array, ""]]:
     """One power iteration: the next vector, and the curvature along the last one."""
-    size = trees.norm(v)
-    v = product(jax.tree.map(lambda a: (a / jnp.where(size > 0, size, 1)).astype(a.dtype), v))
-    return v, trees.norm(v)
+    return _dominant_image(product, v, 1)
+
+
+def _dominant_image(product: Callable[[PyTree], PyTree], start: PyTree, steps: int) -> tuple[PyTree, Float[Array, ""]]:
+    """The last product of a power iteration, which states store unnormalized, and its norm."""
+    unit, size = power_iteration(product, start, steps)
+    return jax.tree.map(lambda a: (size * a).astype(a.dtype), unit), size

@@ -45,6 +45,7 @@ from .._deprecated import serve_old_names
 from ..core import trees
 from ..core.calls import Calls
 from ..core.errors import InputError, check_count, check_positive, is_traced, warn
+from ..parts._power_iteration import power_iteration
 from ..parts.prox import Prox
 
 __all__ = ["Center", "Moduli", "RaGrad", "theory_inner_steps"]
@@ -121,20 +122,12 @@ def extreme_curvatures(product: Callable[[PyTree], PyTree], start: PyTree) -> tu
     The second iteration subtracts the first result from the map. Then the smallest eigenvalue is largest in size.
     """
 
-    def unit(v: PyTree) -> tuple[PyTree, Array]:
-        size = trees.norm(v)
-        return jax.tree.map(lambda a: (a / jnp.where(size > 0, size, 1)).astype(a.dtype), v), size
+    def run(previous: Array, _: None) -> tuple[Array, Array]:
+        magnitude = power_iteration(product, start, PRODUCTS, shift=-previous)[1]
+        return magnitude, magnitude
 
-    def step(t: Any, carry: Any) -> Any:
-        v, shift, size = carry
-        shift = jnp.where(t == PRODUCTS, size, shift)
-        v = jax.tree.map(lambda s, a: jnp.where(t == PRODUCTS, s, a), start, v)
-        v, _ = unit(v)
-        v = jax.tree.map(lambda b, a: (b - shift * a).astype(a.dtype), product(v), v)
-        return v, shift, trees.norm(v)
-
-    zero = jnp.zeros((), trees.real_dtype(start))
-    _, largest, shifted = jax.lax.fori_loop(0, 2 * PRODUCTS, step, (start, zero, zero))
+    # A loop, so that `product` is compiled once.
+    _, (largest, shifted) = jax.lax.scan(run, jnp.zeros((), trees.real_dtype(start)), length=2)
     return largest, largest - shifted
 
 

@@ -22,6 +22,7 @@ from ..core.models.model import Vector
 from ..core.optimizer import Optimizer
 from ..core.problem import Problem
 from ..core.progress import Progress
+from ..parts._power_iteration import power_step
 from ._collectives import without_collectives
 from ._side_effects import SideEffects
 from .batches import rows_of
@@ -239,9 +240,8 @@ def _scatter(first: Vector, second: Vector) -> tuple[Vector, Vector]:
 def _turned(v: Vector, scale: Vector, image: Vector, shift: float) -> tuple[Vector, Vector, Vector]:
     """The next vector, its length before it was normalized, and the present one's Rayleigh quotient."""
     image = scale * image
-    shifted = image + shift * v
-    size = (shifted.conj() @ shifted).real ** 0.5
-    return shifted / size, size, (v.conj() @ image).real
+    turned, size = power_step(v, image, shift)
+    return turned, size, (v.conj() @ image).real
 
 
 def _is_finite(tree: PyTree) -> bool:

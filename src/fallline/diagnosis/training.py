@@ -13,12 +13,12 @@ from jaxtyping import PyTree
 from .._deprecated import serve_old_names
 from ..core.errors import InputError
 from ..core.models import Model, adapt, is_torch_module
-from ..core.models._device_model import DeviceModel
 from ..core.models.model import Vector
 from ..core.models.pytree_model import PytreeModel
 from ..core.models.tensors import as_array, as_tensor, is_tensor, pytorch
 from ..core.models.torch_model import TorchModel
 from ..parts.kinks import nearest_kinks
+from ._device_model import DeviceModel
 from .batches import read_batches, rows_of
 from .optimizer_response import Response
 from .steps import OptaxSteps, Run, Steps

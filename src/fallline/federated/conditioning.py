@@ -28,13 +28,14 @@ from ..core._row_blocks import row_count
 from ..core.calls import Calls
 from ..core.compiling import one_off
 from ..core.errors import InputError
-from ..core.models.torch_loss import TorchLoss
 from ..core.tracing._convolutions import with_fast_convolutions
 from ..core.tracing.layer_inputs import layer_inputs
 from ..distributed.federation import Method
 from ..distributed.sharded import Batch
 from ..distributed.slopes import MOST_DENSE, differences, example_gradients, whitening
+from ..parts._power_iteration import power_iteration
 from ..parts.tuning._step_trial import WIDE, step_size_by_trial
+from ._torch_loss import TorchLoss
 from .clients import Clients, layers, take
 from .variables import Changed, StandardLayer, Variables, Whitened
 
@@ -302,8 +303,7 @@ def _largest_curvature(problem: Clients, x: PyTree, batches: Batch) -> Float[Arr
     start = jnp.sin(jnp.arange(1, trees.flat_size(x) + 1, dtype=trees.real_dtype(x)) ** 1.5)
 
     def largest(batch: Batch) -> Array:
-        product = _products(problem, x, batch)
-        return trees.norm(jax.lax.fori_loop(0, _POWERS, lambda _, v: product(v / trees.norm(v)), start))
+        return power_iteration(_products(problem, x, batch), start, _POWERS)[1]
 
     found = jax.lax.map(largest, batches)
     return jnp.max(jnp.where(jnp.isfinite(found), found, 0))

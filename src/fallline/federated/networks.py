@@ -15,8 +15,8 @@ from ..core import model_state, trees
 from ..core.errors import InputError
 from ..core.host_calls import call_host
 from ..core.models.tensors import is_torch_module
-from ..core.models.torch_loss import TorchLoss
 from ..distributed.federation import Method
+from ._torch_loss import TorchLoss
 
 __all__ = ["UserModel"]
 

@@ -27,13 +27,13 @@ from ..core.compiling import sized
 from ..core.errors import InputError, check_choice, check_count, check_flag, in_one_line
 from ..core.models import is_torch_module, without_tensors
 from ..core.models.tensors import as_tensor, first_tensor
-from ..core.models.torch_function import as_jax_function
 from ..core.models.torch_state import module_kept, random_state_kept
 from ..core.setup import check_key
 from ..parts.attack import box_of, worst_inputs
 from ..parts.dense import as_network, model_named
 from ..parts.layers import cut
 from ..parts.linear_bounds import linear_bounds
+from ._torch_function import as_jax_function
 
 __all__ = ["RobustAccuracy", "robust_accuracy"]
 

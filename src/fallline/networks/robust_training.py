@@ -50,9 +50,9 @@ from ..core.errors import InputError, check_nonnegative, is_traced
 from ..core.inputs import is_nnx_module, split
 from ..core.models import as_array, as_tensor, is_tensor, is_torch_module, without_tensors
 from ..core.models.tensors import arrays_in, map_arrays
-from ..core.models.torch_function import as_jax_function
 from ..core.models.torch_state import module_kept
 from ..parts.attack import box_of, worst_inputs
+from ._torch_function import as_jax_function
 
 __all__ = ["adversarial"]
 

@@ -17,6 +17,7 @@ from scipy.linalg import solve_triangular
 
 from ..core.errors import is_traced, warn
 from ..core.solver import Solver
+from ..parts._power_iteration import power_iteration
 from ._unmeasured import with_unmeasured
 from .operators import Dense, Operator
 from .structures import Factors
@@ -175,8 +176,10 @@ def _is_uneven(rows: np.ndarray) -> bool:
     n, norms = rows.shape[1], np.sqrt(np.einsum("mn,mn->n", rows, rows, dtype=np.float64))
     if not norms.min() > 0 or norms.max() > _UNEVEN * norms.min():
         return bool(norms.min() > 0)
-    v, largest, size = np.random.default_rng(0).standard_normal(n), 0.0, math.sqrt(np.mean(norms**2))
-    for _ in range(_POWER):
-        v = ((rows @ (v / np.linalg.norm(v) / size).astype(rows.dtype)) @ rows).astype(np.float64) / size
-        largest = float(np.linalg.norm(v))
+    size = math.sqrt(np.mean(norms**2))
+
+    def gram_product(v: np.ndarray) -> np.ndarray:
+        return ((rows @ (v / size).astype(rows.dtype)) @ rows).astype(np.float64) / size
+
+    largest = float(power_iteration(gram_product, np.random.default_rng(0).standard_normal(n), _POWER)[1])
     return largest > _STEEPER * (1 + math.sqrt(n / np.count_nonzero(rows.any(axis=1)))) ** 2

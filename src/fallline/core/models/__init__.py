@@ -1,5 +1,6 @@
 """One interface to networks of Equinox, Flax NNX and PyTorch, and to plain pytrees of parameters."""
 
+from ..._deprecated import serve_old_names
 from .adapter import adapt, split
 from .model import Layer, Model, is_weight
 from .tensors import as_array, as_tensor, is_tensor, is_torch_module, without_tensors
@@ -16,3 +17,5 @@ __all__ = [
     "split",
     "without_tensors",
 ]
+
+serve_old_names(__name__)

@@ -14,8 +14,8 @@ import numpy as np
 from jax.tree_util import Partial
 from jaxtyping import Array
 
-from ..host_calls import call_host, host_errors
-from .tensors import as_array, pytorch
+from ..core.host_calls import call_host, host_errors
+from ..core.models.tensors import as_array, pytorch
 
 __all__ = ["as_jax_function"]
 

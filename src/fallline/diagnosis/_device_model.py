@@ -6,9 +6,9 @@ from typing import Any
 
 import numpy as np
 
-from .model import Vector
-from .tensors import as_array, as_tensor, is_tensor
-from .torch_model import TorchModel
+from ..core.models.model import Vector
+from ..core.models.tensors import as_array, as_tensor, is_tensor
+from ..core.models.torch_model import TorchModel
 
 __all__ = ["DeviceModel"]
 

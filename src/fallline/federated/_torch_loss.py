@@ -17,12 +17,12 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from ..errors import InputError, in_one_line
-from ..host_calls import reported
-from ..model_state import Buffers
-from .tensors import as_array, is_tensor, pytorch
-from .torch_model import copy_with, parameters_of
-from .torch_state import module_kept, random_state_kept
+from ..core.errors import InputError, in_one_line
+from ..core.host_calls import reported
+from ..core.model_state import Buffers
+from ..core.models.tensors import as_array, is_tensor, pytorch
+from ..core.models.torch_model import copy_with, parameters_of
+from ..core.models.torch_state import module_kept, random_state_kept
 
 __all__ = ["TorchLoss", "TorchWeights"]
 
