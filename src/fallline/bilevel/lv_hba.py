@@ -30,7 +30,7 @@ O(K^−p) (the rates from memory).
 Departures: multipliers of equality constraints are in [−r, r].
 
 Use it where bounds or budgets of the lower level depend on x. The steps of θ and λ turn around each other: η must be
-small against 1/γ₁ + 1/γ₂ over the squared gradients of h, so scale h (the sets of `parts.polyhedra` are scaled). The
+small against 1/γ₁ + 1/γ₂ over the squared gradients of h, so scale h (the sets of `polyhedra.py` are scaled). The
 larger the penalty, the slower x drifts to its solution: compare two runs of different length. Without such constraints
 `bilevel_penalty` is simpler.
 """

@@ -2,7 +2,7 @@
 
 Solves min over x of F(x) = (1/m) Σ f_i(x, y_i(x)), y_i(x) = argmin_y g_i(x, y), with strongly convex g_i. A step
 samples I blocks and a minibatch of each. The estimates s_i of ∇_y g_i, and u_i or H_i, follow their moving targets by
-MSVR, and the gradient z of F by STORM (`parts.recursive_momentum`): each sample is used at the last point too.
+MSVR, and the gradient z of F by STORM (`recursive_momentum.py`): each sample is used at the last point too.
 
     version 2:  u_i ← MSVR of ∇²_yy g_i v_i − ∇_y f_i,   p_i = v_i          (products with vectors)
     version 1:  H_i ← MSVR of ∇²_yy g_i, at least λ,     p_i = H_i⁻¹ ∇_y f_i    (a matrix for each block)
@@ -25,7 +25,7 @@ Speedup for Multi-Block Bilevel Optimization*, ICML 2023 (arXiv 2305.18730), Alg
 Guarantee: an ε-stationary point after O(m ε⁻³/(I √I) + m ε⁻³/(I √B)) steps with B rows of each block (the first term
 only for I < m).
 
-Departures: γ is 1 − α by default. That of the paper, `msvr_gamma(m, I, α)` of `parts.recursive_momentum`, is about m/I,
+Departures: γ is 1 − α by default. That of the paper, `msvr_gamma(m, I, α)` of `recursive_momentum.py`, is about m/I,
 for the steps since the last visit; on a noisy quadratic problem with I = m/10 it diverged for α = 0.1 and was no better
 for α = 0.5. The estimates begin with a sample of every block. d_i is at most 2 m/I, or a rare visit would take too long
 a step. τ is I/(2 m L) by default, with the largest curvature L of the blocks measured at the start by 20 Hessian–vector

@@ -6,7 +6,7 @@ graph, by gradients of blocks B of measurements and two projections that are app
     draw a block B,   b = P_H(2 A_Bᵀ(A_B x − y_B)),   x ← P_T(x − η b)
 
 P_H, the head, keeps about half of the nodes, on g trees with large entries; P_T, the tail, keeps s to 1.1 s nodes on g
-trees. Both are Steiner forests for the squares of the entries (`parts.steiner`).
+trees. Both are Steiner forests for the squares of the entries (`steiner.py`).
 
 | paper    | here                               |
 |----------|------------------------------------|
@@ -141,7 +141,7 @@ def graph_sto_iht(
     - `costs`: of the edges, at least 0; by default 1. Neighbors over cheap edges are joined first.
     - `batch_size`: the number of measurements in a block, by default s, or all if there are fewer.
     - `step_size`: η in units of p/‖A‖². By default 1, and half as much each time that the run diverges.
-    - `pruning`: of the trees, `"gw"` or `"strong"`; see `parts.steiner`.
+    - `pruning`: of the trees, `"gw"` or `"strong"`; see `steiner.py`.
     - `noise`: the largest misfit with which a run counts as converged, as a fraction of that of the mean of y. Above it
       the status is "poor fit".
     - `passes`: the largest number of passes over the data.

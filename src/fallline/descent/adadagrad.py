@@ -7,7 +7,7 @@ gradients g_i and mean g:
     s ← s + g²,     x ← x − α g/(√s + ε)       (AdAdaGrad: in each coordinate); or any other Optax optimizer
     b_{k+1} = min(b_max, max(b_k, ⌈candidate⌉))
 
-where the candidate is that of a test on the same batch, over all parameters together (`parts/batch_size.py`):
+where the candidate is that of a test on the same batch, over all parameters together (`batch_size.py`):
 
 | paper                     | here                                   | candidate                                   |
 |---------------------------|----------------------------------------|---------------------------------------------|

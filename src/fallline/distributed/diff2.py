@@ -235,7 +235,7 @@ class Diff2(Federation):
         ]
 
     def spent(self, rounds: int, accountant: str = "exact") -> float:
-        """The ε of the first so many rounds, `"exact"` or by the bound `"zcdp"`; see `parts.privacy.epsilon_of`."""
+        """The ε of the first so many rounds, `"exact"` or by the bound `"zcdp"`; see `privacy.epsilon_of`."""
         return epsilon_of(self._releases(self.plan, rounds), float(self.delta), accountant)
 
     def prepared(self, problem: Sharded, x: PyTree, rounds: int) -> tuple[Problem, PyTree, Method]:

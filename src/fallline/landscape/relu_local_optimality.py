@@ -7,7 +7,7 @@ its piece with every z_b ≤ 0, continued beyond. Let the gradients ∇z_b be li
 
 | paper (one hidden layer)     | here                                                       |
 |------------------------------|------------------------------------------------------------|
-| boundary points, B_k         | `places`, among the gaps of `parts.pieces`                 |
+| boundary points, B_k         | `places`, among the gaps of `core.tracing.pieces`          |
 | s, in the box [s₋, s₊]       | λ_b / μ_b, in [0, 1]                                        |
 | flat extreme rays            | kinks with λ_b = 0 or λ_b = μ_b, `flat`                    |
 

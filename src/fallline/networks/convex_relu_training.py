@@ -8,7 +8,7 @@ network of any width.
 
 | paper      | here                                                             |
 |------------|------------------------------------------------------------------|
-| D_i        | the rows of `patterns`, in `parts.activation_patterns`           |
+| D_i        | the rows of `patterns`, in `activation_patterns.py`              |
 | v_i, w_i   | units with the signs 1 and −1                                    |
 | ρ          | `weights` in `admm`, which are adapted                           |
 | P_s        | `patterns`                                                       |
