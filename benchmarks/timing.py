@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import contextlib
 import importlib.metadata
 import statistics
 import subprocess
@@ -12,6 +13,7 @@ import time
 from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 from benchmarks.recording import record
 
@@ -57,6 +59,11 @@ def first_and_later(
     for name, seconds in interleaved(repeated, rounds, 0, min, time.process_time).items():
         rows[name]["later calls, s"] = seconds
     return {name: row | quality(answers[name]) for name, row in rows.items()}
+
+
+def cpu_clock() -> contextlib.AbstractContextManager[object]:
+    """A block in which fallline's time limits and timings count CPU time, which other processes do not change."""
+    return mock.patch.object(time, "perf_counter", time.process_time)
 
 
 def versioned(distribution: str) -> str:

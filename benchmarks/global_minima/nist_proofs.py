@@ -2,8 +2,8 @@
 
     python -m benchmarks.global_minima.nist_proofs NIST_STRD
 
-`NIST_STRD` is the folder of that name in lmfit's source distribution. Each parameter lies between 0 and a hundred times
-its certified value. The limit is 60 s, compiling included.
+`NIST_STRD` is the folder of that name in lmfit's source distribution. Each parameter lies between a tenth of its
+certified value, or 0, and a hundred times that value. A proof counts within 60 CPU seconds, compiling included.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ import numpy as np
 
 import fallline as fl
 from benchmarks.solvers.nist import MODELS, read
-from benchmarks.timing import report
+from benchmarks.timing import cpu_clock, report
 from fallline.fitting.formula import parse
 
-WIDTH = 100
+WIDTH, SECONDS = 100, 60
 
 
-def regressions(folder):
+def regressions(folder, nearest=0.0):
     """Name, problem, bounds and certified minimum of each small regression."""
     for name, text in MODELS.items():
         _, certified, _, (y, *x) = read(Path(folder) / f"{name}.dat")
@@ -36,7 +36,7 @@ def regressions(folder):
 
         y = np.log(y) if name == "Nelson" else y
         minimum = float(jnp.sum((model(certified, columns) - y) ** 2) / 2)
-        bounds = np.minimum(WIDTH * certified, 0), np.maximum(WIDTH * certified, 0)
+        bounds = np.sort([nearest * certified, WIDTH * certified], axis=0)
         yield name, fl.Residuals(model, columns, y), bounds, minimum
 
 
@@ -58,15 +58,23 @@ def main() -> None:
         print("left out: it needs the folder NIST_STRD of lmfit's source distribution as its argument")
         return
     jax.config.update("jax_enable_x64", True)
-    rows, only = {}, sys.argv[2:]
-    for name, problem, bounds, minimum in (*regressions(sys.argv[1]), *networks()):
-        if only and name not in only:
-            continue
-        found = fl.global_minimize(problem, *bounds, progress=False)
-        assert minimum is None or found.lower_bound <= minimum, f"{name}: the bound is wrong"
-        rows[name] = {"proved": found.proof.is_complete, "boxes": found.proof.boxes, "seconds": found.seconds}
-        print(name, found.seconds, found.value, minimum, found.proof, flush=True)
-    report("proofs of fits", rows, "80% of NIST's")
+    rows = {}
+    for column, nearest in (("from a tenth", 0.1), ("from 0", 0.0)):
+        for name, *problem in regressions(sys.argv[1], nearest):
+            rows.setdefault(name, {})[column] = proof_time(name, *problem)
+    proved = {column: sum(isinstance(row[column], float) for row in rows.values()) for column in rows["BoxBOD"]}
+    report("CPU seconds", rows | {f"proved, of {len(rows)}": proved}, "80%")
+    report("network", {name: {"CPU seconds": proof_time(name, *problem)} for name, *problem in networks()})
+
+
+def proof_time(name, problem, bounds, minimum):
+    """CPU seconds, or the gap that is left."""
+    with cpu_clock():
+        found = fl.global_minimize(problem, *bounds, seconds=SECONDS, progress=False)
+    assert minimum is None or found.lower_bound <= minimum, f"{name}: the bound is wrong"
+    print(name, found.seconds, found.value, minimum, found.proof, flush=True)
+    is_proved = found.proof.is_complete and found.seconds <= SECONDS
+    return found.seconds if is_proved else f"gap {found.proof.gap / found.proof.value:.0%}"
 
 
 if __name__ == "__main__":

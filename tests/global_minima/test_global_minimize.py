@@ -174,3 +174,27 @@ def test_minimize_draws_its_own_starts():
 def test_bad_input(given, words):
     with pytest.raises(fl.InputError, match=words):
         fl.global_minimize(**{"problem": camel, "lower": [0, 0], "upper": 1, **given})
+
+
+BOD = [1, 2, 3, 5, 7, 10], [109, 149, 149, 191, 213, 224]  # NIST's BoxBOD
+
+
+def test_a_fit_is_proved_and_keeps_its_errors():
+    found = fl.fit("a*(1 - exp(-k*x))", *BOD, lower=0, upper={"a": 2e4, "k": 50}, prove=True)
+    assert found.certificate.verdict is fl.Verdict.GLOBAL_MINIMUM
+    assert 1168.007 < 2 * found.proof.lower_bound < 1168.0088766
+    assert found.errors == pytest.approx({"a": 12.354515176, "k": 0.10455993237})
+    assert "χ²: proved with" in str(pickle.loads(pickle.dumps(found)))
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"upper": {"a": 1e3}}, "no finite bounds for k"),
+        ({"by": [0, 0, 0, 1, 1, 1]}, "several data sets"),
+        ({"local": True}, "False with local=True"),
+    ],
+)
+def test_a_fit_that_cannot_be_proved_is_refused(options, words):
+    with pytest.raises(fl.InputError, match=words):
+        fl.fit("a*(1 - exp(-k*x))", *BOD, **{"lower": 0, "upper": 1e3, "prove": True, **options})

@@ -18,6 +18,7 @@ from ..core.constraint_forms import listed
 from ..core.debugging import allows_nonfinite
 from ..core.errors import InputError, check_choice, check_count, check_flag
 from ..core.progress import check_progress
+from ._proving import proved, seconds_to_prove
 from ._shapes import voigt_widths
 from .data_sets import DataSet, groups_of, read, shape_of
 from .formula import Formula
@@ -50,6 +51,7 @@ def fit(
     by: Any = None,
     shared: Collection[str] = (),
     local: bool = False,
+    prove: bool | float = False,
     mesh: jax.sharding.Mesh | None = None,
     steps: int = DEFAULT_STEPS,
     progress: bool | str = "auto",
@@ -75,6 +77,8 @@ def fit(
     - `by`: a label for each point, or the names of such columns: each group is fitted on its own.
     - `shared`: parameters that all groups have in common. The groups are then one global fit.
     - `local`: whether to stay at the minimum that `p0` leads to, even if the fit is poor.
+    - `prove`: whether to go on to the lowest minimum between the bounds, and prove it as `global_minimize` does, within
+      60 s; or another number of seconds. It needs finite bounds, one data set, and a formula or a model in JAX.
     - `mesh`: JAX's devices, over which many fits are distributed.
     - `steps`: the step limit; `progress`: a bar on stderr, by default in a terminal.
 
@@ -109,6 +113,7 @@ def fit(
         whole = dataclasses.replace(whole, options=options)
         task = _task(function, p0, lower, upper, fixed, constraints, steps, reader)
         task = dataclasses.replace(task, is_local=local)
+        seconds = seconds_to_prove(prove, task)
         for name in shared:
             check_choice("shared", name, function.names)
         if by is not None:
@@ -120,7 +125,10 @@ def fit(
         elif task.start.ndim > 1:
             raise InputError("p0", f"starts of shape {task.start.shape[:-1]}", "one number for each parameter")
         else:
-            return fit_one(task, whole, progress)
+            found = fit_one(task, whole, progress)
+            return found if seconds is None else proved(found, task, seconds, progress)
+        if seconds is not None:
+            raise InputError("prove", prove, "False for several data sets: prove the fit of each alone")
         if task.start.ndim > 1 and task.start[..., 0].size != len(sets):
             raise InputError("p0", f"starts of shape {task.start.shape[:-1]}", f"one number, or {len(sets)} of them")
         return fit_shared(task, sets, shared, progress) if shared else fit_many(task, sets, mesh, progress)

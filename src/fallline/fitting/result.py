@@ -18,6 +18,7 @@ from .._engine.problem.conversion import real_vector
 from .._engine.problem.matrices import dense
 from .._engine.problem.problem import HostProblem
 from .._engine.solver import DefaultSolver, Solved
+from ..core._proof import Proof
 from ..core.certificate import Certificate
 from ..core.errors import InputError, check_choice
 from ..core.result import Quality, Result
@@ -155,6 +156,11 @@ class Fit(Result):
         return dict(zip(self.names, self.values.tolist(), strict=True))
 
     params = x
+
+    @property
+    def proof(self) -> Proof | None:
+        """What `prove=True` has shown. Its value is that of the objective: χ²/2, unless the loss is robust."""
+        return self.solution.proof
 
     @property
     def covariance(self) -> np.ndarray:
@@ -393,6 +399,9 @@ class Fit(Result):
             [] if self.loss_scale is None else [f"{self.curves[0].residuals.loss} loss of scale {self.loss_scale:.3g}"]
         )
         lines += [] if self.certificate is None else [f"{self.certificate.verdict}: {self.certificate.reason}"]
+        if self.proof is not None and self.proof.lower_bound > -np.inf:
+            twice = dataclasses.replace(self.proof, lower_bound=2 * self.proof.lower_bound, value=2 * self.proof.value)
+            lines.append(f"χ²: {twice}" if self.loss_scale is None else f"robust loss: {self.proof}")
         lines.append(f"χ² {self.chi2:.6g}, reduced χ² {self.reduced_chi2:.4g}, AIC {self.aic:.5g}, BIC {self.bic:.5g}")
         words = [f"{value:.6g}" for value in self.values] if self.uncertainty is None else self.uncertainty.in_words()
         return lines, list(zip(self.names, words, strict=True))

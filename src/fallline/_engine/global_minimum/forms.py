@@ -7,7 +7,7 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jaxtyping import Array
+from jaxtyping import Array, PyTree
 
 from ..._global.batches import compiled_in_blocks
 from ..._global.proof.bounds import Bounder
@@ -15,6 +15,8 @@ from ..._global.proof.intervals import Interval
 from ..._global.unit_cube import Points, Values
 from ...core import trees
 from ...core.constrained import Constrained
+from ...core.problem import Problem
+from ...core.residuals import Residuals
 from ...core.tracing._expression_graph import Untranslatable
 from ...core.tracing._scalar_program import expression_graph
 from ..problem.differences import Numerical
@@ -30,7 +32,7 @@ def is_compiled(problem: HostProblem) -> bool:
     return not any(isinstance(part, Numerical) for part in problem.parts) and problem.traced() is not None
 
 
-def _flat_function(problem: HostProblem) -> tuple[Callable[[Array], list[Array]], Interval]:
+def _flat_function(problem: HostProblem, *, is_exact: bool = False) -> tuple[Callable[[Array], list[Array]], Interval]:
     """The traced objective and constraints as a function of a flat point, and the limits of the constraints."""
     prepared = problem.traced()
     assert prepared is not None
@@ -38,10 +40,25 @@ def _flat_function(problem: HostProblem) -> tuple[Callable[[Array], list[Array]]
 
     def function(flat: Array) -> list[Array]:
         x = trees.unflatten(flat.astype(problem.dtype), prepared.x)
-        return [jnp.reshape(traced.value(x), 1), traced.constraint(x) if isinstance(traced, Constrained) else flat[:0]]
+        value = (
+            _exact_value(traced.objective if isinstance(traced, Constrained) else traced, x)
+            if is_exact
+            else traced.value(x)
+        )
+        return [jnp.reshape(value, 1), traced.constraint(x) if isinstance(traced, Constrained) else flat[:0]]
 
     rows = problem.constraints
     return function, Interval(np.zeros(0), np.zeros(0)) if rows is None else Interval(rows.least, rows.most)
+
+
+def _exact_value(objective: Problem, x: PyTree) -> Array:
+    """The objective for exact arithmetic. Poisson's deviance needs none of the series and roots of its residuals."""
+    if not isinstance(objective, Residuals) or objective.loss != "poisson" or objective.sigma_x is not None:
+        return objective.value(x)
+    means, counts = objective.predicted(x, objective.inputs), objective.targets
+    logarithms = jnp.log(means / jnp.where(counts > 0, counts, 1))
+    terms = means - jnp.where(counts > 0, counts * (1 + logarithms), 0 * jnp.sqrt(means))  # no mean is negative
+    return jnp.sum(terms if objective.kept is None else terms.ravel()[objective.kept])
 
 
 def bounder_of(problem: HostProblem) -> Bounder:
@@ -53,7 +70,7 @@ def bounder_of(problem: HostProblem) -> Bounder:
         is_objective = isinstance(problem.objective.function, Numerical)
         what = "the objective" if is_objective else "a constraint, or it has keep_feasible"
         raise Untranslatable(f"JAX cannot trace {what} (a proof needs jax.numpy, and jnp.where in the place of if)")
-    function, limits = _flat_function(problem)
+    function, limits = _flat_function(problem, is_exact=True)
     graph, (objective, constraints) = expression_graph(
         function, jax.ShapeDtypeStruct(problem.lower.shape, problem.dtype)
     )

@@ -81,13 +81,13 @@ class Incumbent:
         return bool(np.all(np.abs(x - other) <= _SAME * lengths))
 
     def best(self, slack: float) -> Solved | None:
-        """The certified end of a run within `slack` of the best value, a converged one first; else the best point as it is.
+        """The first certified end within `slack` of the best value, if possible a converged one; else the best point.
 
         Without a feasible point it is the least infeasible end, or None.
         """
         close = [solved for solved in self._feasible if solved.certificate and solved.run.value <= self.value + slack]
         if close:
-            return min(close, key=lambda solved: (solved.ending is not Ending.CONVERGED, solved.run.value))
+            return min(close, key=lambda solved: solved.ending is not Ending.CONVERGED)
         if self.x is not None:
             return Solved(self.unsolved(self.x, self.value))
         return min(self._infeasible, key=lambda solved: float(solved.run.measures["infeasibility"]), default=None)

@@ -168,7 +168,8 @@ class _GlobalRun:
             self._show()
             return values
 
-        starts = None if incumbent.x is None else incumbent.x[None]
+        center = problem.lower / 2 + problem.upper / 2  # users often put their guess there
+        starts = np.array([center if incumbent.x is None else incumbent.x])
         limits = {"calls": calls, "seconds": seconds, "stop": self._must_stop}
         found = search_box(merit, problem.lower, problem.upper, seed=self._random, starts=starts, **limits)
         self._searched += found.calls
@@ -208,8 +209,8 @@ class _GlobalRun:
         options, meter, n = self._options, self._options.meter, len(self._problem.lower)
         calls = _CALLS_PER_VARIABLE * n
         if options.calls is not None:
-            # Differences for a few Newton steps and a certificate take about 5n² + 30n calls.
-            reserve = 0 if is_compiled(self._problem) else min(_FINISH_SHARE * options.calls, 5 * n * n + 30 * n + 40)
+            # Differences for a few Newton steps and a certificate take about 6n² + 50n + 120 calls.
+            reserve = 0 if is_compiled(self._problem) else min(_FINISH_SHARE * options.calls, 6 * n * n + 50 * n + 120)
             calls = max(options.calls - int(reserve) - _NOISE_CALLS - (meter.calls if meter else 0), 1)
         starts = self._search(calls, (1 - _FINISH_SHARE) * (options.seconds - self._elapsed))
         if meter is not None:

@@ -37,10 +37,13 @@ _CONVEX_WEIGHT = 0.1  # of quadratic terms in the choice of a variable, where th
 class Bounds(NamedTuple):
     """What is known of each box.
 
-    **Fields:** `lower` — the bound, infinite without a feasible point; `least`, `most` — the corners of the part in
-    which a feasible point can be at or below the cutoff, crossed if there is none; `slope`, `at_corner` — the objective is at least
-    at_corner + Σ (slopeⱼdⱼ + |slopeⱼ|); `blame` — each variable's share of the overestimation; `estimate` — about the
-    value at the midpoint; `work` — numbers computed for one box.
+    **Fields:**
+    - `lower`: the bound, infinite without a feasible point.
+    - `least`, `most`: corners of the part in which a feasible point can reach the cutoff; crossed if there is none.
+    - `slope`, `at_corner`: the objective is at least at_corner + Σ (slopeⱼdⱼ + |slopeⱼ|).
+    - `blame`: each variable's share of the overestimation.
+    - `estimate`: about the value at the midpoint.
+    - `work`: the count of numbers that were computed for one box.
     """
 
     lower: np.ndarray
