@@ -22,6 +22,8 @@ __all__ = ["Relaxation", "multipliers"]
 _MAX_ITERATIONS = 20  # at a reduction of the gap by 5 to 10 in each, enough for a relative gap of 1e-12
 _CENTERING = 0.1  # fraction of the mean complementarity at which a step aims
 _TO_BOUNDARY = 0.99
+_RIDGE = 1e-15  # relative; a few rounding errors, so that dependent columns give no zero pivot
+_FLOOR = 1e-100  # keeps the scales of an all-zero problem positive
 _PENALTY = 1e-10  # relative h of a constraint; the normal equations then keep five digits
 
 
@@ -43,62 +45,88 @@ def _transposed_times(matrices: np.ndarray, vectors: np.ndarray) -> np.ndarray:
     return (vectors[:, None] @ matrices)[:, 0]
 
 
+class _Iterate(NamedTuple):
+    """The variables x = (z, ξ), and the multipliers of their upper and lower bounds."""
+
+    x: np.ndarray
+    above: np.ndarray
+    below: np.ndarray
+
+
 def multipliers(problem: Relaxation, target: np.ndarray) -> np.ndarray:
     """The best λ for each box. A box is left once its bound is above its `target`, or its minimum is below."""
-    g, a, c, e, h = problem
-    boxes, rows, columns = a.shape
-    best, best_bound = np.zeros((boxes, rows)), -np.abs(g).sum(axis=1)
-
-    is_constraint = h == 0
-    outside = np.sign(c) * np.maximum(np.abs(c) - e, 0)
-    guess = np.where(is_constraint, 0, outside / h)
-    scale = (np.abs(g + _transposed_times(a, guess)).sum(axis=1) + (e * np.abs(guess)).sum(axis=1)) / (rows + columns)
-    scale = (scale + np.abs(target) / (rows + columns) + 1e-200)[:, None]
-    reach = np.abs(a).sum(axis=2) + np.abs(c) + 1e-100
-    penalized = np.where(is_constraint, _PENALTY * reach**2 / scale, h)
-
-    active = np.arange(boxes)
-    x = np.zeros((boxes, columns + rows))  # z and ξ
-    above, below = scale + x, scale + x  # multipliers of their upper and lower bounds
+    best, best_bound = np.zeros(problem.c.shape), -np.abs(problem.g).sum(axis=1)
+    active: np.ndarray = np.arange(len(target))
+    penalized, iterate = _start(problem, target)
     for iteration in range(_MAX_ITERATIONS):
-        room_above, room_below = 1 - x, 1 + x
-        barrier = _CENTERING * np.mean(above * room_above + below * room_below, axis=1, keepdims=True) / 2
-        stiffness = above / room_above + below / room_below
-        force = barrier / room_above - barrier / room_below
-
-        # Newton's equations, with ξ and λ eliminated
-        compliance = e / stiffness[:, columns:]
-        weights = 1 / (penalized + e * compliance)
-        residual = c + _times(a, x[:, :columns]) + e * x[:, columns:] - compliance * force[:, columns:]
-        normal = (a * weights[..., None]).transpose(0, 2, 1) @ a
-        diagonal = np.einsum("bii->bi", normal)
-        diagonal += stiffness[:, :columns] + 1e-15 * diagonal
-        right = g + force[:, :columns] + _transposed_times(a, weights * residual)
         try:
-            step_z = -np.linalg.solve(normal, right[..., None])[..., 0]
+            iterate, estimate = _newton_step(problem, penalized, iterate)
         except np.linalg.LinAlgError:
             break
-        estimate = weights * (residual + _times(a, step_z))
-        step = np.hstack([step_z, -(e * estimate + force[:, columns:]) / stiffness[:, columns:]])
-
-        bound = np.sum(estimate * (c - h * estimate / 2) - e * np.abs(estimate), axis=1)
-        bound -= np.abs(g + _transposed_times(a, estimate)).sum(axis=1)
+        bound = _dual_value(problem, estimate)
         is_better = bound > best_bound[active]
         best[active[is_better]], best_bound[active[is_better]] = estimate[is_better], bound[is_better]
 
-        step_above = (barrier + above * step) / room_above - above
-        step_below = (barrier - below * step) / room_below - below
-        primal = np.maximum(step / room_above, -step / room_below).max(axis=1, keepdims=True)
-        dual = np.maximum(-step_above / above, -step_below / below).max(axis=1, keepdims=True)
-        length = 1 / np.maximum(np.maximum(primal, dual) / _TO_BOUNDARY, 1)
-        x, above, below = x + length * step, above + length * step_above, below + length * step_below
-
-        excess = np.maximum(np.abs(c + _times(a, x[:, :columns])) - e, 0)
-        value = np.sum(g * x[:, :columns], axis=1) + np.sum(excess**2 / (2 * penalized), axis=1)
-        is_open = (best_bound[active] <= target) & ((value > target) | (iteration == 0)) & np.isfinite(value)
+        value = _primal_value(problem, penalized, iterate.x)
+        is_undecided = (best_bound[active] <= target[active]) & ((value > target[active]) | (iteration == 0))
+        is_open: np.ndarray = is_undecided & np.isfinite(value)
         if not is_open.any():
             break
         if not is_open.all():
-            kept = (array[is_open] for array in (active, g, a, c, e, h, penalized, target, x, above, below))
-            active, g, a, c, e, h, penalized, target, x, above, below = kept
+            active, penalized = active[is_open], penalized[is_open]
+            problem = Relaxation(*(array[is_open] for array in problem))
+            iterate = _Iterate(*(array[is_open] for array in iterate))
     return best
+
+
+def _start(problem: Relaxation, target: np.ndarray) -> tuple[np.ndarray, _Iterate]:
+    """h with a stiff penalty for each constraint; and the center, with multipliers of the size of its gradient."""
+    g, a, c, e, h = problem
+    count = a.shape[1] + a.shape[2]
+    guess = np.where(h == 0, 0, np.sign(c) * np.maximum(np.abs(c) - e, 0) / h)
+    gradient = np.abs(g + _transposed_times(a, guess)).sum(axis=1) + (e * np.abs(guess)).sum(axis=1)
+    scale = ((gradient + np.abs(target)) / count + _FLOOR**2)[:, None]
+    reach = np.abs(a).sum(axis=2) + np.abs(c) + _FLOOR
+    x = np.zeros((len(a), count))
+    return np.where(h == 0, _PENALTY * reach**2 / scale, h), _Iterate(x, x + scale, x + scale)
+
+
+def _newton_step(problem: Relaxation, h: np.ndarray, iterate: _Iterate) -> tuple[_Iterate, np.ndarray]:
+    """The next iterate, and the λ of the full step."""
+    (g, a, c, e, _), (x, above, below), columns = problem, iterate, problem.g.shape[1]
+    room_above, room_below = 1 - x, 1 + x
+    barrier = _CENTERING * np.mean(above * room_above + below * room_below, axis=1, keepdims=True) / 2
+    stiffness = above / room_above + below / room_below
+    force = barrier / room_above - barrier / room_below
+
+    # Newton's equations, with ξ and λ eliminated
+    compliance = e / stiffness[:, columns:]
+    weights = 1 / (h + e * compliance)
+    residual = c + _times(a, x[:, :columns]) + e * x[:, columns:] - compliance * force[:, columns:]
+    normal = (a * weights[..., None]).transpose(0, 2, 1) @ a
+    diagonal = np.einsum("bii->bi", normal)
+    diagonal += stiffness[:, :columns] + _RIDGE * diagonal
+    right = g + force[:, :columns] + _transposed_times(a, weights * residual)
+    step_z = -np.linalg.solve(normal, right[..., None])[..., 0]
+    estimate = weights * (residual + _times(a, step_z))
+    step = np.hstack([step_z, -(e * estimate + force[:, columns:]) / stiffness[:, columns:]])
+
+    step_above = (barrier + above * step) / room_above - above
+    step_below = (barrier - below * step) / room_below - below
+    primal = np.maximum(step / room_above, -step / room_below).max(axis=1, keepdims=True)
+    dual = np.maximum(-step_above / above, -step_below / below).max(axis=1, keepdims=True)
+    length = 1 / np.maximum(np.maximum(primal, dual) / _TO_BOUNDARY, 1)
+    return _Iterate(x + length * step, above + length * step_above, below + length * step_below), estimate
+
+
+def _dual_value(problem: Relaxation, factors: np.ndarray) -> np.ndarray:
+    g, a, c, e, h = problem
+    of_rows = np.sum(factors * (c - h * factors / 2) - e * np.abs(factors), axis=1)
+    return of_rows - np.abs(g + _transposed_times(a, factors)).sum(axis=1)
+
+
+def _primal_value(problem: Relaxation, h: np.ndarray, x: np.ndarray) -> np.ndarray:
+    """The objective at z, with the best ξ."""
+    z = x[:, : problem.g.shape[1]]
+    excess = np.maximum(np.abs(problem.c + _times(problem.a, z)) - problem.e, 0)
+    return np.sum(problem.g * z, axis=1) + np.sum(excess**2 / (2 * h), axis=1)
