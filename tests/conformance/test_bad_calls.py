@@ -83,6 +83,13 @@ BY_FUNCTION = {
         **dict.fromkeys(("fixed", "shared"), {"None", "list", "empty array"}),
         "constraints": {"list"},
     },
+    "global_minimize": {
+        "lower": {"negative", "ragged"},
+        "upper": {"huge", "ragged"},
+        "constraints": {"None", "list", "function"},
+        "seconds": {"inf", "huge"},
+        "key": {"huge"},
+    },
     "below": {"measure": {"text"}, "tolerance": NUMBER},
     "certify": {"lower": {"negative", "list"}, "upper": {"inf", "list"}, "key": {"huge"}, "constraints": {"list"}},
     "diagnose": {"optimizer_state": {"list"}, "model": {"nan array"}},  # NaN is a verdict

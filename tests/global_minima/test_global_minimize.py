@@ -1,9 +1,11 @@
 """`global_minimize`: known minima, wells that sampling cannot see, poles, constraints, and its limits."""
 
+import json
 import math
 import pickle
 import signal
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
@@ -12,6 +14,7 @@ from scipy.optimize import LinearConstraint, NonlinearConstraint
 import fallline as fl
 from fallline._global.proof import open_boxes
 from fallline._global.proof.branch_and_bound import BranchAndBound
+from fallline.cli import main
 from fallline.core import progress
 
 
@@ -182,9 +185,21 @@ BOD = [1, 2, 3, 5, 7, 10], [109, 149, 149, 191, 213, 224]  # NIST's BoxBOD
 def test_a_fit_is_proved_and_keeps_its_errors():
     found = fl.fit("a*(1 - exp(-k*x))", *BOD, lower=0, upper={"a": 2e4, "k": 50}, prove=True)
     assert found.certificate.verdict is fl.Verdict.GLOBAL_MINIMUM
-    assert 1168.007 < 2 * found.proof.lower_bound < 1168.0088766
+    assert 1168.007 < found.proof.lower_bound < 1168.0088766
     assert found.errors == pytest.approx({"a": 12.354515176, "k": 0.10455993237})
     assert "χ²: proved with" in str(pickle.loads(pickle.dumps(found)))
+
+
+def test_the_command_proves_a_fit(tmp_path, capsys):
+    (file := tmp_path / "bod.csv").write_text("x,y\n" + "".join(f"{x},{y}\n" for x, y in zip(*BOD, strict=True)))
+    command = ["fit", str(file), "a*(1 - exp(-k*x))", "--prove", "--json", "--lower", "a=0,k=0"]
+    with jax.enable_x64(True):
+        assert main(command) == 2
+        assert "--prove: got no finite bounds for a, k" in capsys.readouterr().err
+        assert main([*command, "--upper", "a=2e4,k=50"]) == 0
+    printed = json.loads(capsys.readouterr().out)
+    assert (printed["verdict"], printed["proved"]) == ("global minimum", True)
+    assert printed["least χ²"] == pytest.approx(1168.0088766, rel=2e-6)
 
 
 @pytest.mark.parametrize(

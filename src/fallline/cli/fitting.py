@@ -45,6 +45,7 @@ def fit(
     upper: Values = (),
     fix: Values = (),
     local: Flag = False,
+    prove: Flag = False,
     loss: Literal["linear", "soft_l1", "huber", "cauchy", "arctan", "poisson"] | None = None,
     loss_scale: float | None = None,
     range: Annotated[Values, Parameter(allow_leading_hyphen=True)] = (),
@@ -83,6 +84,8 @@ def fit(
         Parameters that are held at a value, such as c=0.
     local
         Stay at the minimum that --start leads to, even if the fit is poor.
+    prove
+        Find the best fit between the bounds, and prove it within a minute. Every parameter needs --lower and --upper.
     loss
         How residuals count: least squares (linear), a robust loss against outliers, or poisson for counts.
     loss_scale
@@ -130,6 +133,9 @@ def fit(
     errors = None if sigma is None else table.find(sigma, "--sigma")
     ranges = read_ranges(range, table, inputs)
     options = _loss_options(loss, loss_scale, sigma) | {"local": local, "progress": False if quiet else "auto"}
+    if prove:
+        _check_provable(bounds, local=local, is_several=bool(by or each))
+        options["prove"] = True
     for name in _split(shared):
         check_choice("--shared", name, names)
     if shared and not (by or each):
@@ -139,7 +145,9 @@ def fit(
     flags = {"sigma": sigma, "start": start, "lower": lower, "upper": upper, "fix": fix, "parameters": parameters}
     flags |= {"loss": loss, "loss-scale": loss_scale, "range": range, "by": by, "each": each, "shared": shared}
     flags |= {"time-unit": time_unit, "time-origin": time_origin}
-    command = command_line("fit", str(data), formula, *_reader_flags(reader), *["--local"] * local, **flags)
+    command = command_line(
+        "fit", str(data), formula, *_reader_flags(reader), *["--local"] * local, *["--prove"] * prove, **flags
+    )
     head = {"command": command, "formula": f"{left.text} = {model.text}"}
 
     if by or each:
@@ -185,6 +193,7 @@ def fit(
         "parameters": _parameters(found),
         "measures": solution.measures,
         **({} if found.whole.loss_scale is None else {"loss scale": found.whole.loss_scale}),
+        **({} if solution.proof is None else {"proved": solution.proof.is_complete, "least χ²": solution.lower_bound}),
         "warnings": list(solution.warnings),
         "starts": {"tried": found.starts, "ended here": found.reached},
         "other minima": [{"R²": share, "parameters": point} for share, point in found.others],
@@ -242,6 +251,14 @@ def _starts_and_bounds(
     return given | fixed, bounds | {name: (value, value) for name, value in fixed.items()}
 
 
+def _check_provable(bounds: dict[str, tuple[float, float]], *, local: bool, is_several: bool) -> None:
+    if local or is_several:
+        raise InputError("--prove", "--local" if local else "several data sets", "neither --local, --by nor --each")
+    if unbounded := [name for name, ends in bounds.items() if not all(map(math.isfinite, ends))]:
+        got = f"no finite bounds for {', '.join(unbounded)}"
+        raise InputError("--prove", got, "--lower and --upper for every parameter that is not fixed")
+
+
 def _loss_options(loss: str | None, scale: float | None, sigma: str | None) -> dict[str, Any]:
     if scale is not None:
         check_positive("--loss-scale", scale)
@@ -280,6 +297,8 @@ def _search(found: Fit) -> str:
     """What is known of other fits."""
     names = list(found.solution.x)
     certificate = found.solution.certificate
+    if found.solution.proof is not None and found.solution.proof.is_complete:
+        return "It is proved that no parameters within the bounds fit better."
     if (certificate and certificate.verdict is Verdict.GLOBAL_MINIMUM) or (
         found.formula.linear(names) == names and found.whole.loss_scale is None
     ):

@@ -41,6 +41,13 @@ class Proof:
         """Whether the gap is closed to the tolerance, or the box is shown to have no feasible point."""
         return not self.obstacle
 
+    def times(self, factor: float) -> Proof:
+        """The proof for a positive multiple of the objective."""
+        history = {name: rows if name == "seconds" else factor * rows for name, rows in self.history.items()}
+        return Proof(
+            factor * self.lower_bound, factor * self.value, factor * self.tolerance, self.obstacle, self.boxes, history
+        )
+
     def __str__(self) -> str:
         boxes = f"{self.boxes:,} box{'es' * (self.boxes != 1)}"
         if self.lower_bound == math.inf:

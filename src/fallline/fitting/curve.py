@@ -93,6 +93,7 @@ def fit(
         measures=measures | {"sum of squares" if data.sigma is None else "χ²": found.chi2},
         uncertainty=None if is_exact else found.uncertainty,
         warnings=found.warnings,
+        proof=found.proof,
         seconds=time.perf_counter() - clock,
         compile_seconds=compile_clock.seconds - compiled_before,
     )

@@ -159,8 +159,8 @@ class Fit(Result):
 
     @property
     def proof(self) -> Proof | None:
-        """What `prove=True` has shown. Its value is that of the objective: χ²/2, unless the loss is robust."""
-        return self.solution.proof
+        """What `prove=True` has shown about χ²; under a robust loss, about the sum of the residuals' losses."""
+        return self.solution.proof and self.solution.proof.times(2)
 
     @property
     def covariance(self) -> np.ndarray:
@@ -400,8 +400,7 @@ class Fit(Result):
         )
         lines += [] if self.certificate is None else [f"{self.certificate.verdict}: {self.certificate.reason}"]
         if self.proof is not None and self.proof.lower_bound > -np.inf:
-            twice = dataclasses.replace(self.proof, lower_bound=2 * self.proof.lower_bound, value=2 * self.proof.value)
-            lines.append(f"χ²: {twice}" if self.loss_scale is None else f"robust loss: {self.proof}")
+            lines.append(f"{'χ²' if self.loss_scale is None else 'robust χ²'}: {self.proof}")
         lines.append(f"χ² {self.chi2:.6g}, reduced χ² {self.reduced_chi2:.4g}, AIC {self.aic:.5g}, BIC {self.bic:.5g}")
         words = [f"{value:.6g}" for value in self.values] if self.uncertainty is None else self.uncertainty.in_words()
         return lines, list(zip(self.names, words, strict=True))
