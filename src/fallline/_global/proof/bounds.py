@@ -55,6 +55,10 @@ class Bounds(NamedTuple):
     estimate: np.ndarray
     work: int
 
+    def at(self, rows: np.ndarray) -> Bounds:
+        """The bounds of some of the boxes."""
+        return self._replace(**{name: getattr(self, name)[rows] for name in self._fields if name != "work"})
+
 
 class _Dense(NamedTuple):
     """Taylor models with a first axis of boxes, a second of functions, and in `terms` a third of monomials."""
@@ -118,7 +122,8 @@ class Bounder:
         estimate = np.broadcast_to(objective.center[0] + objective.error[0], count)
         found = Bounds(
             lower,
-            *map(np.copy, boxes),
+            boxes.lower.copy(),
+            boxes.upper.copy(),
             np.zeros((count, n)),
             np.full(count, -np.inf),
             np.zeros((count, n)),

@@ -68,7 +68,7 @@ class BranchAndBound:
             bounds = np.maximum(np.maximum(found.lower, batch.bounds), np.where(is_void, cutoff, -np.inf))
             is_open = (bounds <= cutoff) & (bounds < np.inf) & ~is_void
             self._close(bounds[~is_open])
-            found = Bounds(*(field[is_open] for field in found[:-1]), found.work)
+            found = found.at(is_open)
             batch, blame = self._contracted(batch._replace(bounds=bounds).at(is_open), found, cutoff)
             self._open.put(self._bisected(batch, blame))
         promising = np.union1d(np.argsort(found.estimate)[:_CANDIDATES], np.argsort(found.lower)[:_CANDIDATES])
