@@ -63,7 +63,7 @@ endef
 
 # ---- what a newcomer runs ---------------------------------------------------------------------
 
-demo: .venv/library.stamp  ## The default solver and a fit with standard errors; writes a report to demo-report/
+demo: .venv/library.stamp  ## A network, a diagnosis, a recovered image, a proof and a fit; writes a report to demo-report/
 	@$(BIN)/python examples/demo.py
 
 PYTEST := -m pytest -n $(JOBS) --dist worksteal --durations=10

@@ -5,6 +5,7 @@ import contextlib
 import importlib
 import importlib.metadata
 import io
+import operator
 import pkgutil
 import re
 import subprocess
@@ -32,6 +33,7 @@ def python(*args: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, *args], capture_output=True, text=True, timeout=300)
 
 
+README_SAYS = ("activation before the loss", "loss 0.74, and then 0.00", "strict saddle", "global minimum", "72.5  ± 1.7")
 WITH_CODE = [
     pytest.param(path, id=path.name, marks=pytest.mark.slow if path.name == "README.md" else pytest.mark.release)
     for path in DOCUMENTS
@@ -52,22 +54,29 @@ def test_the_code_blocks_of_a_document_run(path, tmp_path, monkeypatch):
     finally:  # a document may switch to 64 bits
         jax.config.update("jax_enable_x64", has_64_bits)
     if path.name == "README.md":
-        assert all(words in printed.getvalue() for words in ("72.5  ± 1.7", "strict saddle", "learning rate too low"))
-        assert scope["better"].value < scope["stopped"].value
+        assert all(words in printed.getvalue() for words in README_SAYS)
 
 
 def test_the_readme_says_what_it_is_then_the_commands_an_example_and_the_limits():
     text = (ROOT / "README.md").read_text("utf-8")
     order = ["**fallline** is", "pip install .", "make demo", "make test", "```python", "## Limits"]
     assert sorted(order, key=text.index) == order
+    assert len(text.splitlines()) <= 120
+    for name in re.findall(r"`fl\.([\w.]+)", text):
+        operator.attrgetter(name)(fallline)
 
 
 @pytest.mark.slow
-def test_the_demo_agrees_with_nist_and_leaves_the_saddle(tmp_path):
-    done = python(str(ROOT / "examples" / "demo.py"), str(tmp_path))
+def test_the_demo_agrees_with_known_answers_and_warns_of_nothing(tmp_path):
+    done = python("-W", "error::UserWarning", str(ROOT / "examples" / "demo.py"), str(tmp_path))
     assert done.returncode == 0, done.stderr
-    assert "72.4622 ± 1.734; NIST: 72.4622 ± 1.734" in done.stdout and "local minimum at value 0" in done.stdout
-    assert "<svg" in (tmp_path / "index.html").read_text("utf-8")
+    known = (
+        "72.4622 ± 1.734; NIST: 72.4622 ± 1.734",
+        "global minimum of value -959.6407",
+        "activation before the loss",
+    )
+    assert all(words in done.stdout for words in known), done.stdout
+    assert (tmp_path / "index.html").read_text("utf-8").count("<svg") == 4
 
 
 def test_links_between_the_documents_lead_somewhere():
