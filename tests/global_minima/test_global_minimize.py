@@ -182,12 +182,14 @@ def test_bad_input(given, words):
 BOD = [1, 2, 3, 5, 7, 10], [109, 149, 149, 191, 213, 224]  # NIST's BoxBOD
 
 
-def test_a_fit_is_proved_and_keeps_its_errors():
+def test_a_fit_is_proved_and_keeps_its_errors(tmp_path):
     found = fl.fit("a*(1 - exp(-k*x))", *BOD, lower=0, upper={"a": 2e4, "k": 50}, prove=True)
     assert found.certificate.verdict is fl.Verdict.GLOBAL_MINIMUM
     assert 1168.007 < found.proof.lower_bound < 1168.0088766
     assert found.errors == pytest.approx({"a": 12.354515176, "k": 0.10455993237})
-    assert "χ²: proved with" in str(pickle.loads(pickle.dumps(found)))
+    fl.save(tmp_path / "bod.fit", found)
+    for restored in (fl.load(tmp_path / "bod.fit"), pickle.loads(pickle.dumps(found))):
+        assert "χ²: proved with" in str(restored)
 
 
 def test_the_command_proves_a_fit(tmp_path, capsys):

@@ -13,7 +13,7 @@ from jaxtyping import Array, PyTree
 from ..core.errors import FalllineError, InputError, check_flag, in_one_line
 from .unit_cube import Point, Points, Values
 
-__all__ = ["Batches", "Workers", "called_with", "compiled_in_blocks"]
+__all__ = ["Batches", "Workers", "called_with", "compiled_in_blocks", "parallel_map"]
 
 Workers: TypeAlias = int | Callable[..., Iterable[object]]
 """A number of processes, −1 for one on each core, or a function like `map`."""
@@ -57,7 +57,7 @@ class Batches:
         stop: Callable[[], bool] = lambda: False,
     ):
         check_flag("vectorized", vectorized)
-        self._map = _parallel_map(workers)
+        self._map = parallel_map(workers)
         if vectorized and self._map is not None:
             raise InputError("workers", repr(workers), "1 with vectorized=True, where one call takes all points")
         self._function, self._argument, self._point = function, argument, point
@@ -105,7 +105,7 @@ class Batches:
         return values.astype(np.float64).ravel()
 
 
-def _parallel_map(workers: Workers) -> Callable[..., Iterable[object]] | None:
+def parallel_map(workers: Workers) -> Callable[..., Iterable[object]] | None:
     """The `map` of these workers; None for this process alone."""
     if callable(workers):
         return workers

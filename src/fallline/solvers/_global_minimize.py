@@ -14,11 +14,12 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from .._engine.global_minimum.forms import is_compiled
-from .._engine.global_minimum.run import GAP, GlobalOptions, solve_globally
+from .._engine.global_minimum.run import GlobalOptions, solve_globally
+from .._engine.global_minimum.tolerance import GAP
 from .._engine.problem.problem import HostProblem
 from .._engine.problem.specification import ProblemSpec, hosted
 from .._engine.solver import DefaultSolver
-from .._global.batches import Batches, Workers, called_with
+from .._global.batches import Batches, Workers, called_with, parallel_map
 from .._global.meter import Meter
 from .._global.unit_cube import Points, Values
 from ..core import inputs, trees
@@ -103,8 +104,9 @@ def global_minimize(
     options = _options(seconds, calls, gap, absolute_gap, key, progress)
     lower, upper = _box(lower, upper)
     check_flag("vectorized", vectorized)
+    is_batched = vectorized or parallel_map(workers) is not None
     is_function = callable(problem) and not isinstance(problem, Problem)
-    if not is_function and (workers != 1 or vectorized):
+    if not is_function and is_batched:
         raise InputError("problem", type(problem).__name__, "a plain function, with workers or vectorized")
     meter = Meter(problem, vectorized=vectorized) if is_function else None
 
@@ -112,7 +114,7 @@ def global_minimize(
         spec = ProblemSpec(meter or problem, None, args, constraints=constraints, lower=lower, upper=upper)
         host = _hosted(stack, spec, options.seed)
         objective = None
-        if meter is not None and (workers != 1 or vectorized or not is_compiled(host)):
+        if meter is not None and (is_batched or not is_compiled(host)):
             function = functools.partial(called_with, meter.function, args) if args else meter.function
             objective = _by_rows(function, host, workers, vectorized)
         options = dataclasses.replace(options, meter=None if is_compiled(host) else meter)
@@ -129,7 +131,7 @@ def _options(
     key: Array | int,
     progress: bool | str,
 ) -> GlobalOptions:
-    if seconds is not None and seconds != math.inf:
+    if seconds is not None and not (isinstance(seconds, float) and seconds == math.inf):
         check_positive("seconds", seconds)
     if calls is not None:
         check_count("calls", calls, _MIN_CALLS)
@@ -156,13 +158,11 @@ def _box(lower: PyTree, upper: PyTree) -> tuple[PyTree, PyTree]:
         lower = jax.tree.map(lambda _, number=lower: number, upper)
     if isinstance(upper, np.ndarray) and not upper.ndim:
         upper = jax.tree.map(lambda _, number=upper: number, lower)
-    try:
-        return (
-            jax.tree.map(lambda a, b: np.broadcast_arrays(a, b)[0].copy(), lower, upper),
-            jax.tree.map(lambda a, b: np.broadcast_arrays(a, b)[1].copy(), lower, upper),
-        )
-    except ValueError:
-        raise InputError("upper", trees.describe(upper), f"the form of lower, {trees.describe(lower)}") from None
+    if jax.tree.structure(lower) == jax.tree.structure(upper):
+        with contextlib.suppress(ValueError):  # of shapes that do not broadcast
+            zeros = jax.tree.map(lambda a, b: np.zeros(np.broadcast_shapes(a.shape, b.shape)), lower, upper)
+            return jax.tree.map(np.add, lower, zeros), jax.tree.map(np.add, upper, zeros)
+    raise InputError("upper", trees.describe(upper), f"the form of lower, {trees.describe(lower)}")
 
 
 def _hosted(stack: contextlib.ExitStack, spec: ProblemSpec, seed: int) -> HostProblem:

@@ -18,20 +18,20 @@ from ..._global.proof.open_boxes import MAX_BYTES
 from ..._global.search import search_box
 from ..._global.unit_cube import Points, Values
 from ...core._proof import Proof
-from ...core.certificate import Certificate, Verdict
+from ...core.certificate import Certificate
 from ...core.errors import InputError
 from ...core.progress import Bar, interruptible
-from ...core.status import OWN_TEST, Ending
 from ...core.tracing._expression_graph import Untranslatable
 from ..multistart import MAX_MINIMA
 from ..problem.problem import HostProblem
 from ..solver import DefaultSolver, Solved
 from .forms import Sampler, bounder_of, is_compiled
 from .incumbent import Incumbent
+from .outcome import concluded
+from .tolerance import GAP, Tolerance
 
-__all__ = ["GAP", "GlobalOptions", "GlobalSolved", "solve_globally"]
+__all__ = ["GlobalOptions", "GlobalSolved", "solve_globally"]
 
-GAP = 1e-6  # the tolerance of a local certificate
 _CALLS_PER_VARIABLE = 5000  # of a search without a proof, as in `blackbox.search`
 _FIRST_CALLS_PER_VARIABLE = 300  # of the search before a proof, which finds lower points itself
 _SEARCH_SHARE = 0.1  # of the time for further searches, and as much for local runs, while a proof is open
@@ -41,7 +41,7 @@ _GRACE = 1.0  # seconds that the last local run may take beyond the limit
 _MIN_SHORT, _SHORT_SHARE = 0.3, 0.03  # seconds of a short local run: at least, and as a share of the time so far
 _FIRST_STARTS = 3  # of local runs after a search, whose penalty and cut descents rank its points only roughly
 _MAX_STUCK = 1000  # boxes too small to split, after which the gap is given up
-_MAX_ROUNDING = 1000.0  # gaps; rounding errors of the value up to this size widen the tolerance
+_SLACK = 0.1  # of the tolerance, which changes a little with the value
 _MAX_RECORDS = 2000  # of the history; then every second one is dropped
 
 
@@ -101,9 +101,8 @@ class _GlobalRun:
         self._incumbent = Incumbent(DefaultSolver(problem))
         self._random = np.random.default_rng(options.seed)
         self._searched, self._least_seen = 0, np.inf
-        self._spread = np.inf  # between typical values and the best one
-        self._rounding = 0.0  # of the value at the incumbent
-        self._lower_bound = -np.inf
+        self._gaps = Tolerance(options.gap, options.absolute_gap, problem.rounding)
+        self._lower_bound, self._boxes = -np.inf, 0
         self._history: list[tuple[float, float, float]] = []
         self._fallback: tuple[np.ndarray, float] | None = None
 
@@ -114,10 +113,8 @@ class _GlobalRun:
             bounder = bounder_of(self._problem)
         except Untranslatable as error:
             self._search_alone()
-            return self._result(str(error), 0)
-        tree = BranchAndBound(bounder, *_unrounded_box(self._problem))
-        obstacle = self._prove(tree, bounder)
-        return self._result(obstacle or self._doubt(bounder), tree.examined)
+            return self._result(str(error))
+        return self._result(self._prove(bounder))
 
     # ---- limits ------------------------------------------------------------------------------------
 
@@ -133,23 +130,11 @@ class _GlobalRun:
 
     @property
     def _tolerance(self) -> float:
-        """The gap that counts as closed.
-
-        It is relative to the value, or to the variation of the objective where a constant makes the value larger. A
-        value of nearly 0 has no digits to be relative to, and gets an absolute gap.
-        """
-        gap, size = max(self._options.gap, 100 * self._problem.rounding), abs(self._incumbent.value)
-        absolute = self._options.absolute_gap
-        if absolute is None:
-            floor = gap * min(1.0, self._spread)
-            absolute = floor if size <= floor else 0.0
-        tolerance = max(gap * min(size, self._spread), absolute, 100 * self._problem.rounding * size)
-        return max(tolerance, min(self._rounding, _MAX_ROUNDING * tolerance))
+        return self._gaps.at(self._incumbent.value)
 
     @property
     def _cutoff(self) -> float:
-        value = self._incumbent.value
-        return value - self._tolerance if np.isfinite(value) else value
+        return self._incumbent.value - self._tolerance
 
     def _show(self) -> None:
         value = min(self._incumbent.value, self._least_seen if self._problem.constraints is None else np.inf)
@@ -173,9 +158,7 @@ class _GlobalRun:
         limits = {"calls": calls, "seconds": seconds, "stop": self._must_stop}
         found = search_box(merit, problem.lower, problem.upper, seed=self._random, starts=starts, **limits)
         self._searched += found.calls
-        if np.isinf(self._spread) and (differences := found.sample - found.values[0]).size:
-            usable = differences[(differences > 0) & np.isfinite(differences)]
-            self._spread = float(np.median(usable)) if len(usable) else np.inf
+        self._gaps.measure_variation(found.sample, found.values[0])
         points = np.array([problem.inside(point) for point in found.points[found.values < np.inf]])
         if len(points):
             self._fallback = self._fallback or (points[0], found.values[0] if problem.constraints is None else np.nan)
@@ -226,34 +209,48 @@ class _GlobalRun:
 
     # ---- the proof ---------------------------------------------------------------------------------
 
-    def _prove(self, tree: BranchAndBound, bounder: Bounder) -> str:
-        """Run branch and bound to its end; the obstacle, if there is one."""
-        budget = self._options.calls or math.inf
-        calls = _FIRST_CALLS_PER_VARIABLE * len(self._problem.lower)
-        starts = self._search(int(min(calls, budget)), _SEARCH_SHARE * self._options.seconds)
+    def _prove(self, bounder: Bounder) -> str:
+        """Search, close the gap, and certify; the obstacle to the proof, if there is one."""
+        calls = min(_FIRST_CALLS_PER_VARIABLE * len(self._problem.lower), self._options.calls or math.inf)
+        starts = self._search(int(calls), _SEARCH_SHARE * self._options.seconds)
         self._descend(starts[:_FIRST_STARTS])
-        proof_began, descending, searching, measured_at = self._elapsed, 0.0, 0.0, None
-        while not (obstacle := self._obstacle(tree)) and not tree.is_empty:
-            if self._incumbent.x is not measured_at and (measured_at := self._incumbent.x) is not None:
-                lower, upper = bounder.value_range(measured_at)
-                self._rounding = 4 * (upper - lower)
-            candidates = tree.step(self._cutoff)
-            self._lower_bound = tree.lower_bound
-            self._record()
-
-            before, allowance = self._elapsed, _SEARCH_SHARE * (self._elapsed - proof_began)
-            self._examine(candidates, may_explore=descending < allowance)
-            descending += self._elapsed - before
-            if searching + _MIN_SHORT < allowance and self._searched < budget and not tree.is_empty:
-                before, calls = self._elapsed, 2 * calls
-                self._descend(self._search(int(min(calls, budget - self._searched)), allowance)[:_FIRST_STARTS])
-                searching += self._elapsed - before
-        self._lower_bound = tree.lower_bound
+        while True:
+            tree = BranchAndBound(bounder, *_unrounded_box(self._problem))
+            obstacle = self._branch(tree, bounder)
+            self._boxes += tree.examined
+            # An earlier, higher value may have had a wider tolerance, with which boxes were discarded.
+            if obstacle or self._is_closed:
+                break
         self._finish(starts, _GRACE)
         self._record()
-        if self._lower_bound >= self._cutoff or (tree.is_empty and not tree.stuck):
-            return ""
-        return obstacle or _stuck_at(tree)
+        return self._doubt(bounder) if self._is_closed or not obstacle else obstacle
+
+    @property
+    def _is_closed(self) -> bool:
+        return self._lower_bound >= self._cutoff - _SLACK * self._tolerance > -np.inf
+
+    def _branch(self, tree: BranchAndBound, bounder: Bounder) -> str:
+        """Run branch and bound, with a share of the time for lower points, until no box is left or to an obstacle."""
+        began, descending, searching, measured_at = self._elapsed, 0.0, 0.0, None
+        while not tree.is_empty:
+            if obstacle := self._obstacle(tree):
+                return obstacle
+            if self._incumbent.x is not measured_at and (measured_at := self._incumbent.x) is not None:
+                lower, upper = bounder.value_range(measured_at)
+                self._gaps.rounding = 4 * (upper - lower)  # that of a small box is wider than that of a point
+            candidates = tree.step(self._cutoff)
+            self._lower_bound = max(self._lower_bound, tree.lower_bound)
+            self._record()
+
+            before, allowance = self._elapsed, _SEARCH_SHARE * (self._elapsed - began)
+            self._examine(candidates, may_explore=descending < allowance)
+            descending += self._elapsed - before
+            calls = min(self._searched, (self._options.calls or math.inf) - self._searched)  # doubles their number
+            if searching + _MIN_SHORT < allowance and calls > 0 and not tree.is_empty:
+                before = self._elapsed
+                self._descend(self._search(int(calls), allowance)[:_FIRST_STARTS])
+                searching += self._elapsed - before
+        return _stuck_at(tree) if tree.stuck else ""
 
     def _examine(self, candidates: Points, *, may_explore: bool) -> None:
         """Look for a lower value at midpoints of open boxes, and descend from one."""
@@ -299,9 +296,9 @@ class _GlobalRun:
     # ---- the result --------------------------------------------------------------------------------
 
     def _best(self) -> Solved | None:
-        return self._incumbent.best(self._tolerance / 10 if np.isfinite(self._incumbent.value) else 0.0)
+        return self._incumbent.best(self._tolerance / 10)
 
-    def _result(self, obstacle: str, boxes: int) -> GlobalSolved:
+    def _result(self, obstacle: str) -> GlobalSolved:
         incumbent = self._incumbent
         if (best := self._best()) is None:
             if self._fallback is None:
@@ -315,20 +312,9 @@ class _GlobalRun:
             obstacle = obstacle or "no feasible point was found"
         columns = np.transpose(self._history)
         history = dict(zip(("seconds", "value", "lower_bound"), columns, strict=True))
-        tolerance = self._tolerance if np.isfinite(value) else 0.0
-        proof = Proof(float(lower_bound), float(value), float(tolerance), obstacle, boxes, history)
+        proof = Proof(float(lower_bound), float(value), self._tolerance, obstacle, self._boxes, history)
 
-        ending, cause = best.ending, best.run.status.cause
-        if not is_feasible:
-            ending, cause = Ending.INFEASIBLE, "no feasible point was found"
-        elif proof.is_complete:
-            best, ending, cause = _with_proof(incumbent.solver, best, proof), Ending.CONVERGED, ""
-        elif ending is Ending.INTERRUPTED:  # by the clock, unless by Ctrl-C
-            ending, cause = Ending.UNCERTIFIED, "the time limit has ended the default solver"
-        if self._interrupted() and not proof.is_complete:
-            ending, cause = Ending.INTERRUPTED, ""
-        status = dataclasses.replace(best.run.status, code=np.int32(ending), cause=cause, test=np.int32(OWN_TEST))
-        best = best._replace(run=best.run._replace(status=status))
+        best = concluded(incumbent.solver, best, proof, was_interrupted=self._interrupted())
         return GlobalSolved(best, incumbent.minima(best), proof)
 
 
@@ -341,20 +327,3 @@ def _unrounded_box(problem: HostProblem) -> tuple[np.ndarray, np.ndarray]:
 def _stuck_at(tree: BranchAndBound) -> str:
     place = np.array2string(tree.stuck[0], precision=6, threshold=8, separator=", ")
     return f"the bounds do not converge near the point {place}, as at a pole or a jump"
-
-
-def _with_proof(solver: DefaultSolver, best: Solved, proof: Proof) -> Solved:
-    """The solution with the verdict of a complete proof, beside the local evidence."""
-    best = best if best.certificate is not None else solver.certify(best.run)
-    assert best.certificate is not None
-    certificate = dataclasses.replace(
-        best.certificate,
-        verdict=Verdict.GLOBAL_MINIMUM,
-        reason="interval arithmetic excludes a lower value, up to the gap",
-        lower_bound=proof.lower_bound,
-        value_tolerance=proof.tolerance,
-        direction=None,
-        step=None,
-        decrease=None,
-    )
-    return best._replace(certificate=certificate)

@@ -1,0 +1,46 @@
+"""The end of a global run: its status, and the verdict that a complete proof gives."""
+
+from __future__ import annotations
+
+import dataclasses
+
+import numpy as np
+
+from ...core._proof import Proof
+from ...core.certificate import Verdict
+from ...core.status import OWN_TEST, Ending
+from ..solver import DefaultSolver, Solved
+
+__all__ = ["concluded"]
+
+
+def concluded(solver: DefaultSolver, best: Solved, proof: Proof, *, was_interrupted: bool) -> Solved:
+    """The best local solution with the status of the whole run."""
+    ending, cause = best.ending, best.run.status.cause
+    if was_interrupted and not proof.is_complete:
+        ending, cause = Ending.INTERRUPTED, ""
+    elif proof.value == np.inf:
+        ending, cause = Ending.INFEASIBLE, "no feasible point was found"
+    elif proof.is_complete:
+        best, ending, cause = _with_proof(solver, best, proof), Ending.CONVERGED, ""
+    elif ending is Ending.INTERRUPTED:
+        ending, cause = Ending.UNCERTIFIED, "the time limit has ended the default solver"
+    status = dataclasses.replace(best.run.status, code=np.int32(ending), cause=cause, test=np.int32(OWN_TEST))
+    return best._replace(run=best.run._replace(status=status))
+
+
+def _with_proof(solver: DefaultSolver, best: Solved, proof: Proof) -> Solved:
+    """The solution with the verdict of a complete proof, beside the local evidence."""
+    best = best if best.certificate is not None else solver.certify(best.run)
+    assert best.certificate is not None
+    certificate = dataclasses.replace(
+        best.certificate,
+        verdict=Verdict.GLOBAL_MINIMUM,
+        reason="interval arithmetic excludes a lower value, up to the gap",
+        lower_bound=proof.lower_bound,
+        value_tolerance=proof.tolerance,
+        direction=None,
+        step=None,
+        decrease=None,
+    )
+    return best._replace(certificate=certificate)
