@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any
+from typing import Any, TypedDict, Unpack, overload
 
 import jax
 import numpy as np
@@ -30,6 +30,51 @@ from .single import Task, fit_one
 __all__ = ["fit"]
 
 
+_Model = Callable[..., Any] | str | Formula
+_Start = Mapping[str, Any] | Sequence[Any] | None
+
+
+class _Options(TypedDict, total=False):
+    """The keywords of `fit` that do not affect the type of its result."""
+
+    data: Any
+    sigma: Any
+    absolute_sigma: bool
+    sigma_x: Any
+    loss: str
+    loss_scale: float | None
+    nan_policy: str
+    lower: Any
+    upper: Any
+    fixed: Mapping[str, float] | Collection[str]
+    constraints: Any
+    local: bool
+    prove: bool | float
+    mesh: jax.sharding.Mesh | None
+    steps: int
+    progress: bool | str
+
+
+# A stack of rows in `y` gives `Fits` too, but no type tells it from one data set.
+@overload
+def fit(
+    model: _Model, x: Any = None, y: Any = None, p0: _Start = None, *, by: None = None, **options: Unpack[_Options]
+) -> Fit: ...
+@overload
+def fit(
+    model: _Model, x: Any = None, y: Any = None, p0: _Start = None, *, by: Any, **options: Unpack[_Options]
+) -> Fits: ...
+@overload
+def fit(
+    model: _Model,
+    x: Any = None,
+    y: Any = None,
+    p0: _Start = None,
+    *,
+    by: Any = None,
+    shared: Collection[str],
+    **options: Unpack[_Options],
+) -> Fit: ...
 @allows_nonfinite
 def fit(
     model: Callable[..., Any] | str | Formula,
