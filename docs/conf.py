@@ -41,6 +41,13 @@ autodoc_typehints = "none"
 autodoc_preserve_defaults = True
 python_maximum_signature_line_length = 80
 
+# Earlier names of pages, which links from elsewhere may have.
+REDIRECTS = {
+    "growth": "scaling",
+    "labels_and_simulators": "bilevel",
+    "many_small_tasks": "meta_learning",
+    "your_network": "pruning",
+}
 
 PUBLIC = {name: f"{place.__name__}.{name}" for place in (*pages.PLACES, fallline) for name in place.__all__}
 
@@ -107,9 +114,17 @@ def is_skipped(app, what, name, obj, skip, options):
     return True if name.startswith("set_") and name.endswith("_request") else None
 
 
+def write_redirects(app, error):
+    """Write a page under each earlier name that forwards the browser."""
+    for old, new in REDIRECTS.items():
+        page = f'<!doctype html><meta http-equiv="refresh" content="0; url={new}.html"><a href="{new}.html">Moved</a>'
+        Path(app.outdir, f"{old}.html").write_text(page, "utf-8")
+
+
 def setup(app):
     app.add_directive("markdown", Markdown)
     app.connect("builder-inited", lambda app: pages.write_methods())
+    app.connect("build-finished", write_redirects)
     app.connect("env-get-outdated", refilled)
     app.connect("source-read", fill)
     app.connect("autodoc-process-docstring", as_markdown)

@@ -292,6 +292,8 @@ def interface():
         yield from itertools.starmap(described, sorted(modules.items()))
     yield f"\n## {parts.__name__}\n\n{parts.__doc__}\n"
     for found in pkgutil.iter_modules(parts.__path__, f"{parts.__name__}."):
+        if found.name.rpartition(".")[2].startswith("_"):  # what the API reference lists is public
+            continue
         module = importlib.import_module(found.name)
         offered = {name: getattr(module, name) for name in getattr(module, "__all__", ())}
         others = [
