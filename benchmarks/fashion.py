@@ -2,7 +2,8 @@
 
 The data are those of Debian's package `dataset-fashion-mnist` (H. Xiao, K. Rasul and R. Vollgraf, 2017; Expat license),
 or the four idx files in the folder `FALLLINE_DATA`. Finished runs are kept in `.benchmarks/`: delete that folder to
-measure again. Cases that are named on the command line share one process; otherwise each has its own.
+measure again. Cases that are named on the command line share one process and replace only their rows; otherwise each
+has its own process.
 """
 
 import functools
@@ -21,11 +22,15 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
+from benchmarks.recording import RESULTS
+from benchmarks.timing import report
+
 FOLDER = Path(os.environ.get("FALLLINE_DATA", "/usr/share/datasets/fashion-mnist"))
 KEPT = Path(__file__).parents[1] / ".benchmarks"
 FACTOR = 3.0  # between the step sizes that are tried
 MOST_RUNS = int(os.environ.get("FASHION_RUNS", "3"))  # with 1, only the runs with default options
 CHANNELS, HIDDEN = 16, 80
+TITLE = "Fashion-MNIST"
 
 
 @functools.cache
@@ -126,28 +131,29 @@ def search(name, train, default, most_runs, factor=FACTOR):
     file.with_suffix(f".done-{MOST_RUNS}").touch()
 
 
-def results(cases):
-    """The runs of each case `name: (train, default step size, most runs[, factor])`, the default one first.
+def main(cases, *columns):
+    """Run the cases `name: (train, default step size, most runs[, factor])`, and record a row with `columns` for each.
 
-    With names as command-line arguments, it runs these cases in this process and exits.
+    With names as command-line arguments, it runs these cases in this process and keeps the other recorded rows.
     """
-    if len(sys.argv) > 1:
-        for name in sys.argv[1:]:
-            search(name, *cases[name])
-        sys.exit()
-    script, found = Path(sys.argv[0]), {}
-    for name in cases:
+    script = Path(sys.argv[0])
+    for name in sys.argv[1:]:
+        search(name, *cases[name])
+    for name in () if sys.argv[1:] else cases:
         if not kept_runs(name)[1].with_suffix(f".done-{MOST_RUNS}").exists():
             subprocess.run([sys.executable, "-m", f"benchmarks.{script.parent.name}.{script.stem}", name], check=True)
-        found[name] = kept_runs(name)[0]
-    return found
+    file = RESULTS / script.parent.name / f"{script.stem}.json"
+    rows = json.loads(file.read_text("utf-8"))["tables"][TITLE] if file.exists() else {}
+    rows |= {name: row(kept_runs(name)[0], *columns) for name in sys.argv[1:] or cases}
+    report(TITLE, {name: rows[name] for name in cases if name in rows})
 
 
 def row(runs, *columns):
     """The default run beside the best one. The first run includes compiling, and the second does not."""
     first, best = runs[0], best_run(runs)
     shown = {"default, %": round(first["accuracy"], 1), "tuned, %": round(best["accuracy"], 1)}
-    shown |= {"default step": float(f"{first['step size']:.3g}"), "tuned step": float(f"{best['step size']:.3g}")}
+    shown["step sizes tried"] = ", ".join(f"{run['step size']:.3g}" for run in runs)
+    shown["tuned step"] = float(f"{best['step size']:.3g}")
     if len(runs) == 1:
         shown |= {"tuned, %": "", "tuned step": ""}
     shown |= {column: round(best[column], 2) or round(best[column], 4) for column in columns if column in best}

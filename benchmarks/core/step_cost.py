@@ -23,7 +23,7 @@ from fallline import distributed as fd
 
 BATCH, WORKERS, CLIENTS, SAMPLED, LOCAL_STEPS, RATE = 256, 8, 100, 2, 10, 0.01
 SIZES = (6_000, 60_000, 600_000)
-PASSES = 15  # of the run with default options, on 60,000 rows
+PASSES = 5  # of the run with default options, on 60,000 rows
 
 
 def dense(weights, images):
@@ -135,6 +135,7 @@ def measure(setting, name, rows):
 
 def main():
     cases = [("FiniteSum", "dense", rows) for rows in SIZES]
+    cases += [("Sharded", "dense", 60_000)]
     cases += [(setting, "dense", SIZES[-1]) for setting in ("Sharded", "federated.train")]
     cases += [("FiniteSum", "convolutional", 60_000)]
     table = {}

@@ -11,7 +11,6 @@ import optax
 
 import fallline as fl
 from benchmarks import fashion
-from benchmarks.timing import report
 
 PASSES, LOSS_GRADIENTS = 2, 60
 
@@ -65,11 +64,11 @@ CASES = {
     "Adam, batch 256": case(optax.adam, lambda: by_rule("Adam, batch 32", "adaptive"), 256),
     "AdAdaGradNorm": (adaptive, 1.0, 2),
     "AdAdaGrad, η = 1": (functools.partial(adaptive, factory=fl.descent.adagrad, default=0.03, eta=1.0), 0.03, 2),
+    "AdAdaGrad, η = 2": (functools.partial(adaptive, factory=fl.descent.adagrad, default=0.03, eta=2.0), 0.03, 2),
     "SGD, 60 gradients": case(optax.sgd, lambda: 0.1, 256, LOSS_GRADIENTS),
     "Adam, 60 gradients": case(optax.adam, lambda: 0.001, 256, LOSS_GRADIENTS),
-    "target surrogates, 60 gradients": (surrogates, 2.0, 2),
+    "target surrogates, 60 gradients": (surrogates, 2.0, 3),
 }
 
 if __name__ == "__main__":
-    found = fashion.results(CASES)
-    report("Fashion-MNIST", {name: fashion.row(runs, "loss", "steps", "last batch") for name, runs in found.items()})
+    fashion.main(CASES, "loss", "steps", "last batch")

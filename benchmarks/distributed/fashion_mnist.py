@@ -12,10 +12,9 @@ import optax
 
 import fallline as fl
 from benchmarks import fashion
-from benchmarks.timing import report
 from fallline import distributed as fd
 
-STEPS, LOCAL_STEPS, RUNS = 1170, 10, 2
+STEPS, LOCAL_STEPS, RUNS = 1170, 10, 3
 
 
 def on_workers(method, step_size, *, default=None, workers=8):
@@ -67,16 +66,15 @@ CASES = {
     "DoubleSqueeze": case(fd.double_squeeze, None, 3),
     "top-k": case(fd.topk_sparsified, None, 3),
     "Mem-SGD": case(lambda step_size: fd.mem_sgd(step_size=step_size / 8), 0.1),  # it adds the workers' steps
-    "majority vote": (*case(fd.sign_sgd_majority_vote, 0.001), 1 / 3),
-    "CO2": (co2, 0.1, 2, 2),
+    "majority vote": (*case(fd.sign_sgd_majority_vote, 0.001, 2), 1 / 3),
+    "CO2": (co2, 0.1, RUNS, 2),
     "lossy links": case(fd.unreliable_network, 0.1),
-    "median, sign flip": case(aggregated(fd.Median(), ATTACK), 0.1, workers=10),
-    "median of momenta, sign flip": case(aggregated(fd.Median(), ATTACK, fd.Momentum()), 0.1, workers=10),
-    "private gradient descent, 20 rounds": (functools.partial(private, rounds=20, restart=1), 0.1, 2, 2),
-    "private gradient descent, 12 rounds": (functools.partial(private, rounds=12, restart=1), 0.1, 1),
-    "DIFF2, 12 rounds": (functools.partial(private, rounds=12), 0.1, 2, 2),
+    "median, sign flip": case(aggregated(fd.Median(), ATTACK), 0.1, 1, workers=10),
+    "median of momenta, sign flip": case(aggregated(fd.Median(), ATTACK, fd.Momentum()), 0.1, 2, workers=10),
+    "private gradient descent, 20 rounds": (functools.partial(private, rounds=20, restart=1), 0.1, 1),
+    "private gradient descent, 12 rounds": (functools.partial(private, rounds=12, restart=1), 0.1, RUNS, 2),
+    "DIFF2, 12 rounds": (functools.partial(private, rounds=12), 0.1, RUNS, 2),
 }
 
 if __name__ == "__main__":
-    found = fashion.results(CASES)
-    report("Fashion-MNIST", {name: fashion.row(runs, "MB sent", "MB received") for name, runs in found.items()})
+    fashion.main(CASES, "MB sent", "MB received")

@@ -12,7 +12,6 @@ import numpy as np
 
 import fallline as fl
 from benchmarks import fashion
-from benchmarks.timing import report
 from fallline import federated as ff
 
 CLIENTS, SAMPLED, ROUNDS, GRADIENTS, BATCH, TASKS, RADIUS = 100, 10, 50, 16, 32, 3, 0.1
@@ -22,10 +21,10 @@ def skewed(images, labels):
     return ff.dirichlet_split((images, labels), labels, CLIENTS, 0.3)
 
 
-def trained(method, clients, weights=None, rounds=ROUNDS):
+def trained(method, clients, weights=None, rounds=ROUNDS, **options):
     """The result, and its figures without the time of testing."""
     weights, began = weights or fashion.initial_weights(), time.process_time()
-    fit = ff.train(fashion.loss, weights, clients, method, rounds=rounds, batch_size=BATCH, held_out=0)
+    fit = ff.train(fashion.loss, weights, clients, method, rounds=rounds, batch_size=BATCH, held_out=0, **options)
     figures = {"CPU s": time.process_time() - began, "MB sent": float(fit.state.bytes_up) / 1e6}
     return fit, figures | fashion.measured_step_size(fit)
 
@@ -57,6 +56,12 @@ def on_skewed(method, step_size, *, attack=False, split=skewed):
     fit, figures = trained(method(step_size), split(*fashion.images_and_labels("train")))
     figures |= fashion.accuracies(fit.x)
     return figures | ({"under attack, %": under_attack(fit.x, "t10k")} if attack else {})
+
+
+def steps_only(step_size):
+    """FedAvg with the work of the PyTorch loop: no trials for the step size, and no losses."""
+    fit, figures = trained(fed_avg(step_size or 0.1), skewed(*fashion.images_and_labels("train")), evaluate=False)
+    return figures | fashion.accuracies(fit.x)
 
 
 def on_long_tail(factory, step_size):
@@ -128,7 +133,7 @@ def in_pytorch(step_size):
     return fashion.accuracies(list(zip(arrays[::2], arrays[1::2], strict=True))) | {"CPU s": seconds}
 
 
-def case(run, method, most_runs=2, **options):
+def case(run, method, most_runs=3, **options):
     return functools.partial(run, method, **options), 0.1, most_runs, 2
 
 
@@ -141,22 +146,22 @@ def curricula(step_size):
 
 
 CASES = {
-    "FedAvg": case(on_skewed, fed_avg, attack=True),
+    "FedAvg": case(on_skewed, fed_avg, 2, attack=True),
+    "FedAvg, evaluate=False": (steps_only, 0.1, 2, 2),
     "FedAvg in PyTorch": (in_pytorch, 0.1, 1),
     "FedSpeed": case(on_skewed, lambda step_size: local(ff.fed_speed, step_size, 2)),
     "curricula": case(on_skewed, curricula),
-    "FedAvg, wrong labels": case(on_skewed, fed_avg, split=with_wrong_labels),
-    "curricula, wrong labels": case(on_skewed, curricula, split=with_wrong_labels),
+    "FedAvg, wrong labels": case(on_skewed, fed_avg, 1, split=with_wrong_labels),
+    "curricula, wrong labels": case(on_skewed, curricula, 2, split=with_wrong_labels),
     "Ferret": case(on_skewed, functools.partial(local, ff.ferret), 2),
     "adversarial": case(on_skewed, lambda step_size: local(ff.fed_adversarial, step_size, 8), 2, attack=True),
     "FedAvg, long tail": case(on_long_tail, ff.fed_avg, 2),
     "FedLoGe, long tail": case(on_long_tail, ff.fed_loge, 2),
-    "FedLoGe, head_rate=1": case(on_long_tail, functools.partial(ff.fed_loge, head_rate=1.0), 1),
-    "FedLoGe, norm=3, head_rate=1": case(on_long_tail, functools.partial(ff.fed_loge, norm=3.0, head_rate=1.0), 1),
-    "FedAvg, three tasks": case(on_tasks, False, 2),
-    "FOT, three tasks": case(on_tasks, True, 2),
+    "FedLoGe, norm=2": case(on_long_tail, functools.partial(ff.fed_loge, norm=2.0), 2),
+    "FedLoGe, warm_start=False": case(on_long_tail, functools.partial(ff.fed_loge, warm_start=False), 2),
+    "FedAvg, three tasks": case(on_tasks, False),
+    "FOT, three tasks": case(on_tasks, True),
 }
 
 if __name__ == "__main__":
-    columns = "under attack, %", "personal, %", "forgotten, points", "MB sent"
-    report("Fashion-MNIST", {name: fashion.row(runs, *columns) for name, runs in fashion.results(CASES).items()})
+    fashion.main(CASES, "under attack, %", "personal, %", "forgotten, points", "MB sent")
