@@ -8,6 +8,7 @@ import signal
 import jax
 import jax.numpy as jnp
 import numpy as np
+import pandas as pd
 import pytest
 from scipy.optimize import LinearConstraint, NonlinearConstraint
 
@@ -154,6 +155,31 @@ def test_a_limit_leaves_the_best_point_and_the_bound(limit, monkeypatch):
     assert not found.proof.is_complete
     assert (found.status.ending is fl.Ending.INTERRUPTED) == (limit == "Ctrl-C")
     assert limit == "time" or (math.isfinite(found.lower_bound) and "gap" in shown[-1])
+
+
+def test_a_function_that_catches_the_error_of_a_tracer_is_called_on_numbers():
+    def with_bonus(x):
+        try:
+            return (x[0] - 0.3) ** 2 - 7.5 * math.sqrt(x[0] - 0.84)
+        except Exception:
+            return (x[0] - 0.3) ** 2
+
+    found = fl.global_minimize(with_bonus, [0], [1], calls=500)
+    assert (found.value, found.lower_bound) == (pytest.approx(0.49 - 3), -math.inf)
+
+
+def test_a_feasible_point_of_the_search_counts_when_the_calls_are_spent():
+    lower, upper = pd.Series({"a": -1.0, "b": -3.0}), pd.Series({"b": 3.0, "a": 1.0})  # matched by their labels
+    below = LinearConstraint([[1, 1]], -np.inf, 0)
+    found = fl.global_minimize(lambda x: float(np.sum((x - 0.3) ** 2)), lower, upper, calls=20, constraints=below)
+    assert found.status.ending is fl.Ending.UNCERTIFIED
+    assert found.value == pytest.approx(0.18)
+
+
+@pytest.mark.slow
+def test_a_constant_is_proved_and_minus_infinity_is_not():
+    assert_proved(fl.global_minimize(lambda x: 1.0, [0], [1]), 1.0)
+    assert "−∞ at a point" in fl.global_minimize(jnp.log, 0, 1).proof.obstacle
 
 
 def test_minimize_draws_its_own_starts():

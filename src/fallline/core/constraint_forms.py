@@ -110,7 +110,7 @@ def check_rows(place: str, function: Any, leaves: list[Any], low: Any, high: Any
         raise InputError(place, f"{_name(function)} returning text or other objects", _ARRAYS)
     try:
         least, most = (np.broadcast_to(np.asarray(limit, float), (count,)) for limit in (low, high))
-    except ValueError:
+    except (TypeError, ValueError):
         got = f"limits of shapes {np.shape(low)} and {np.shape(high)} for {count} values"
         raise InputError(place, got, "a number, or one limit for each value") from None
     if not (least <= most).all():

@@ -93,7 +93,7 @@ def _is_terminal() -> bool:
 class Bar:
     """A progress bar on stderr. It appears after one second; with "auto" only in a terminal."""
 
-    def __init__(self, label: str, steps: int, show: bool | str):
+    def __init__(self, label: str, steps: int | None, show: bool | str):
         self._label, self._steps = label, steps
         self._bar: Any = None
         self._task: Any = None

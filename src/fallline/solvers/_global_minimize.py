@@ -145,7 +145,8 @@ def _options(
 
 def _box(lower: PyTree, upper: PyTree) -> tuple[PyTree, PyTree]:
     """Both bounds as pytrees of the same form, with finite float64 arrays."""
-    expected = "finite numbers: a global search needs a box"
+    expected = "finite numbers: a global search needs a box (SciPy's pairs become `*np.transpose(bounds)`)"
+    upper = _in_order_of(lower, upper)
     converted = []
     for name, given in (("lower", lower), ("upper", upper)):
         tree = inputs.as_unrounded_arrays(given)
@@ -163,6 +164,15 @@ def _box(lower: PyTree, upper: PyTree) -> tuple[PyTree, PyTree]:
             zeros = jax.tree.map(lambda a, b: np.zeros(np.broadcast_shapes(a.shape, b.shape)), lower, upper)
             return jax.tree.map(np.add, lower, zeros), jax.tree.map(np.add, upper, zeros)
     raise InputError("upper", trees.describe(upper), f"the form of lower, {trees.describe(lower)}")
+
+
+def _in_order_of(lower: PyTree, upper: PyTree) -> PyTree:
+    """The upper bounds in the order of the lower ones, where both are labeled pandas objects."""
+    if not (hasattr(lower, "reindex_like") and type(upper) is type(lower)):
+        return upper
+    if any(set(first) != set(second) for first, second in zip(lower.axes, upper.axes, strict=True)):
+        raise InputError("upper", f"the labels {list(upper.index)}", f"those of lower, {list(lower.index)}")
+    return upper.reindex_like(lower)
 
 
 def _hosted(stack: contextlib.ExitStack, spec: ProblemSpec, seed: int) -> HostProblem:

@@ -37,7 +37,7 @@ def values_along(problem: Problem, x: PyTree, rows: Array, steps: Array) -> Floa
 
     def at(place: Array) -> Array:
         v = rows[place // len(steps)]
-        return problem.value(trees.unflatten(flat + steps[place % len(steps)] * v, x)).astype(flat.dtype)
+        return jnp.asarray(problem.value(trees.unflatten(flat + steps[place % len(steps)] * v, x)), flat.dtype)
 
     count = len(rows) * len(steps)
     most = max(1, min(_BLOCK, _BATCH_COORDINATES // flat.size))

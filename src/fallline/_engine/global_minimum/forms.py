@@ -69,7 +69,8 @@ def bounder_of(problem: HostProblem) -> Bounder:
     if not is_compiled(problem):
         is_objective = isinstance(problem.objective.function, Numerical)
         what = "the objective" if is_objective else "a constraint, or it has keep_feasible"
-        raise Untranslatable(f"JAX cannot trace {what} (a proof needs jax.numpy, and jnp.where in the place of if)")
+        needs = "jax.numpy, jnp.where in the place of if and try, and no noise"
+        raise Untranslatable(f"JAX cannot trace {what} (a proof needs {needs})")
     function, limits = _flat_function(problem, is_exact=True)
     graph, (objective, constraints) = expression_graph(
         function, jax.ShapeDtypeStruct(problem.lower.shape, problem.dtype)
@@ -103,9 +104,8 @@ class Sampler:
         rows = np.array([constraints.function.values(x) for x in points]) if table is None else table[:, 1:]
         return values, np.abs(rows - np.clip(rows, constraints.least, constraints.most))
 
-    def penalized(self, points: Points) -> Values:
+    def penalized(self, values: Values, violations: np.ndarray) -> Values:
         """The objective with an exact penalty, whose prices are measured on the first points."""
-        values, violations = self(points)
         if not violations.size:
             return values
         if self._prices is None:

@@ -79,7 +79,7 @@ def solve_globally(
     **Arguments:** `began` — the `perf_counter` from which the time counts; `objective(points, stop)` — evaluates rows
     in the place of the problem; `known` — a local solution to begin with.
     """
-    length = math.ceil(options.seconds) if math.isfinite(options.seconds) else 0
+    length = math.ceil(options.seconds) if math.isfinite(options.seconds) else None
     bar = Bar("seconds", length, options.progress)
     with interruptible() as interrupted, contextlib.closing(bar), np.errstate(all="ignore"):
         return _GlobalRun(problem, options, began, interrupted, bar, objective).solve(known)
@@ -100,11 +100,11 @@ class _GlobalRun:
         self._sampler = Sampler(problem, objective and (lambda points: objective(points, self._must_stop)))
         self._incumbent = Incumbent(DefaultSolver(problem))
         self._random = np.random.default_rng(options.seed)
-        self._searched, self._least_seen = 0, np.inf
+        self._searched = 0
         self._gaps = Tolerance(options.gap, options.absolute_gap, problem.rounding)
         self._lower_bound, self._boxes = -np.inf, 0
         self._history: list[tuple[float, float, float]] = []
-        self._fallback: tuple[np.ndarray, float] | None = None
+        self._fallback: np.ndarray | None = None  # the best point of the first search, feasible or not
 
     def solve(self, known: Solved | None) -> GlobalSolved:
         if known is not None:
@@ -137,7 +137,7 @@ class _GlobalRun:
         return self._incumbent.value - self._tolerance
 
     def _show(self) -> None:
-        value = min(self._incumbent.value, self._least_seen if self._problem.constraints is None else np.inf)
+        value = self._incumbent.value
         gap = f", gap {value - self._lower_bound:.2g}" if np.isfinite(self._lower_bound) else ""
         self._bar.update(int(self._elapsed), f"value {value:.8g}{gap}")
 
@@ -148,10 +148,10 @@ class _GlobalRun:
         problem, incumbent = self._problem, self._incumbent
 
         def merit(points: Points) -> Values:
-            values = self._sampler.penalized(points)
-            self._least_seen = float(np.fmin.reduce(values, initial=self._least_seen))
+            values, violations = self._sampler(points)
+            self._offer_best(points, values, violations)
             self._show()
-            return values
+            return self._sampler.penalized(values, violations)
 
         center = problem.lower / 2 + problem.upper / 2  # users often put their guess there
         starts = np.array([center if incumbent.x is None else incumbent.x])
@@ -160,11 +160,16 @@ class _GlobalRun:
         self._searched += found.calls
         self._gaps.measure_variation(found.sample, found.values[0])
         points = np.array([problem.inside(point) for point in found.points[found.values < np.inf]])
-        if len(points):
-            self._fallback = self._fallback or (points[0], found.values[0] if problem.constraints is None else np.nan)
-            if problem.constraints is None:
-                incumbent.offer(points[0], found.values[0])
+        if len(points) and self._fallback is None:
+            self._fallback = points[0]
         return points
+
+    def _offer_best(self, points: Points, values: Values, violations: np.ndarray) -> None:
+        """Offer the lowest feasible one of some points to the incumbent."""
+        values = np.where(np.isnan(values) | (violations != 0).any(axis=1), np.inf, values)
+        best = int(np.argmin(values))
+        if values[best] < self._incumbent.value:
+            self._incumbent.offer(self._problem.inside(points[best]), float(values[best]))
 
     def _descend(self, starts: Points) -> None:
         """Short local runs. At kinks, which the default solver is slow to prepare for, the search is enough."""
@@ -256,15 +261,10 @@ class _GlobalRun:
         """Look for a lower value at midpoints of open boxes, and descend from one."""
         if not len(candidates):
             return
-        problem, incumbent = self._problem, self._incumbent
-        candidates = np.array([problem.inside(point) for point in candidates])
-        values, violations = self._sampler(candidates)
-        values = np.where(np.isnan(values) | (violations != 0).any(axis=1), np.inf, values)
-        best = int(np.argmin(values))
-        is_clearly_lower = values[best] < self._cutoff
-        incumbent.offer(candidates[best], float(values[best]))
-        if is_clearly_lower and np.isfinite(values[best]):
-            self._descend(candidates[[best]])
+        incumbent, cutoff = self._incumbent, self._cutoff
+        self._offer_best(candidates, *self._sampler(candidates))
+        if incumbent.x is not None and -np.inf < incumbent.value < cutoff:
+            self._descend(incumbent.x[None])
         elif may_explore:
             self._descend(candidates[self._random.integers(len(candidates), size=1)])
 
@@ -283,7 +283,13 @@ class _GlobalRun:
         """Why a closed gap proves nothing about the best point: its computed value may be far below its exact one."""
         if (best := self._best()) is None or not np.isfinite(self._incumbent.value):
             return ""
-        excess = bounder.value_range(best.run.x)[1] - best.run.value
+        highest = bounder.value_range(best.run.x)[1]
+        if highest < self._lower_bound and self._problem.constraints is None:
+            self._lower_bound = -np.inf
+            return (
+                "the best point contradicts the bound: it has a value in floating point, but none in exact arithmetic"
+            )
+        excess = highest - best.run.value
         return "" if excess <= self._tolerance else f"rounding errors may have lowered the value by {excess:.2g}"
 
     def _record(self) -> None:
@@ -304,7 +310,7 @@ class _GlobalRun:
             if self._fallback is None:
                 got = f"NaN or infinity at all of the {self._searched} points that were tried"
                 raise InputError("problem", got, "a function with a value somewhere between the bounds")
-            best = Solved(incumbent.unsolved(*self._fallback))
+            best = Solved(incumbent.unsolved(self._fallback, np.nan))
         is_feasible = incumbent.x is not None
         value = best.run.value if is_feasible else np.inf
         lower_bound = min(self._lower_bound, incumbent.value)

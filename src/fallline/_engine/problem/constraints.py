@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from typing import Any
 
@@ -77,8 +78,11 @@ def _rows(traced: Callable[[PyTree], PyTree], x: PyTree) -> Array:
 def _compiled(constraint: ConstraintSpec, problem: HostProblem, args: tuple) -> tuple[Function, _Shapes] | None:
     """The constraint for JAX; None where it cannot be traced, or is another function when traced."""
     own_args, bounds = args if constraint.takes_args else (), (problem.lower, problem.upper)
+    trace = functools.partial(
+        traced_constraints, constraint.function, problem.like, problem.rebuild, own_args, is_checked=False
+    )
     try:
-        traced = traced_constraints(constraint.function, problem.like, problem.rebuild, own_args, is_checked=False)
+        traced = trace()
     except InputError:
         return None
     shapes = traced.program.results
@@ -89,7 +93,9 @@ def _compiled(constraint: ConstraintSpec, problem: HostProblem, args: tuple) -> 
         return real_vector(constraint.evaluate(problem.rebuild(x), *args))
 
     has_numbers = compiled.size and all(a.dtype != bool for a in shapes)  # else `check_rows` names the fault
-    if has_numbers and not is_faithful(compiled, compiled.probe, plain, problem.like, bounds, constraint.function):
+    if has_numbers and not is_faithful(
+        compiled, compiled.probe, plain, problem.like, bounds, constraint.function, trace
+    ):
         return None
     return compiled, shapes
 

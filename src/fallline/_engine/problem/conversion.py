@@ -109,7 +109,7 @@ def _is_faithful(
     """Whether the compiled objective is the user's function."""
     function = objective.function
     assert isinstance(function, Compiled)
-    traced = function.problem
+    traced, retrace = function.problem, functools.partial(bind, declared, x, rebuild)
     if isinstance(declared, Residuals) and isinstance(objective, Squares):
         # With the padded inputs, so that JAX compiles no operation again for each length of the data.
         misfit = declared.replaced(**{name: getattr(traced, name) for name in _DATA}).in_numpy()
@@ -120,13 +120,16 @@ def _is_faithful(
             x,
             bounds,
             declared.model,
+            retrace,
         )
 
     def traced_value(flat: np.ndarray) -> np.ndarray:
         return np.array([objective.uncounted_value(flat)])
 
     written = declared.model if isinstance(declared, Residuals) else declared.fn
-    return is_faithful(function, traced_value, lambda point: declared.value(rebuild(point)), x, bounds, written)
+    return is_faithful(
+        function, traced_value, lambda point: declared.value(rebuild(point)), x, bounds, written, retrace
+    )
 
 
 def robust_loss(name: str, scale: float) -> Loss | None:

@@ -15,6 +15,7 @@ from ...core._plain_calls import disagreement
 from ...core.binding import may_differ_from_trace
 from ...core.host_functions import Flattener
 from .compiled import Compiled
+from .swallowed_errors import swallows_tracing_error
 
 __all__ = ["is_faithful"]
 
@@ -29,6 +30,7 @@ def is_faithful(
     start: PyTree,
     bounds: tuple[np.ndarray, np.ndarray],
     written: object,
+    retrace: Callable[[], object],
 ) -> bool:
     """Whether `traced`, which evaluates a compiled function, agrees with the `plain` call that it was traced from.
 
@@ -36,7 +38,7 @@ def is_faithful(
     same program with the same captured arrays; frozen noise changes one of these at each trace.
 
     A function that may differ from its trace is always compared, and again where it is certified: at a start where it
-    really fails, its penalty agrees with the trace.
+    really fails, its penalty agrees with the trace. `retrace()` traces it again, to see what it catches.
     """
 
     def agrees_near(point: PyTree) -> bool:
@@ -45,7 +47,7 @@ def is_faithful(
 
     if callable(written) and may_differ_from_trace(written):
         function.agrees_near = lambda flat: agrees_near(Flattener(start).unflatten(flat, keeps_dtypes=True))
-        return agrees_near(start)
+        return agrees_near(start) and not swallows_tracing_error(retrace)
 
     digest = hashlib.blake2b()
     for array in function.problem.consts:

@@ -30,12 +30,17 @@ def narrowed(
     count = len(boxes.lower)
     targets: dict[int, Interval] = {}
 
-    def restrict(operand: Operand, bounds: Interval) -> None:
+    # Only the rows that an allowed result needs must have a value. Others of a step may belong to a branch not taken.
+    is_needed = [np.zeros(step.size, bool) for step in steps]
+
+    def restrict(operand: Operand, bounds: Interval, users: np.ndarray | slice = slice(None)) -> None:
+        rows = operand.rows[..., users]
+        is_needed[operand.step][rows] = True
         if operand.step not in targets:
             shape = steps[operand.step].size, count
             targets[operand.step] = Interval(*(np.broadcast_to(a, shape).copy() for a in ranges[operand.step]))
         for extreme, target, bound in zip((np.fmax, np.fmin), targets[operand.step], bounds, strict=True):
-            _scatter(extreme, target, operand.rows, np.broadcast_to(bound, (*operand.rows.shape, count)))
+            _scatter(extreme, target, rows, np.broadcast_to(bound, (*operand.rows.shape, count))[..., users, :])
 
     for operand, bounds in allowed:
         restrict(operand, bounds)
@@ -51,7 +56,7 @@ def narrowed(
         elif (target.lower > ranges[index].lower).any() or (target.upper < ranges[index].upper).any():
             operands = [Interval(*(a if len(a) == 1 else a[o.rows] for a in ranges[o.step])) for o in step.operands]
             for operand, bounds in zip(step.operands, _preimages(step, target, operands), strict=False):
-                restrict(operand, bounds)
+                restrict(operand, bounds, slice(None) if is_needed[index].all() else is_needed[index])
     return Interval(np.where(is_empty[:, None], np.inf, lower), upper)
 
 

@@ -36,9 +36,10 @@ _FOLDS = {"prod": "mul", "max": "max", "min": "min", "and": "and", "or": "or", "
 # For each operation that only moves entries, the number of its first operands that are data; the others are indices.
 _MOVES = dict.fromkeys(names("gather dynamic_slice split unstack tile"), 1) | {"pad": 2, "dynamic_update_slice": 2}
 
-# Integers that depend on the point come from truth values. These operations keep them far from overflow.
+# Integers that depend on the point come from truth values. These operations treat them as real numbers.
 _OF_INTEGERS = names("add sub mul neg abs max min clamp sign reduce_sum reduce_max reduce_min cumsum") | COMPARISONS
 _OF_FLAGS = names("and or not xor reduce_and reduce_or") | COMPARISONS
+_TYPES = (np.float32, np.float64, np.int32, np.int64, np.bool_)  # narrower ones round or wrap around too soon
 _MAX_EXPONENTS = 8  # distinct constant exponents in one operation; each has a rule of its own, and is evaluated alone
 
 
@@ -90,6 +91,7 @@ def _needed(jaxpr: jex.Jaxpr) -> list[jex.JaxprEqn]:
 class _Translator:
     def __init__(self) -> None:
         self.graph = graph = ExpressionGraph()
+        self._integer_bounds: dict[int, float] = {}
         self._elementwise: dict[str, Callable[..., int]] = {
             **{name: functools.partial(graph.apply, name) for name in (*_UNARY, "lt", "le", "atan2")},
             **{name: functools.partial(graph.power, exponent=exponent) for name, exponent in _POWERS.items()},
@@ -150,13 +152,35 @@ class _Translator:
             return self._cond(eqn, operands[0], operands[1:])
         for atom in eqn.outvars:
             dtype = array_type(atom).dtype
-            if jnp.issubdtype(dtype, jnp.inexact) and dtype not in (np.float32, np.float64):
+            if dtype not in _TYPES:
                 raise _unsupported(f"numbers of the type {dtype}")
         if name in _MOVES:
             return [_Varying(nodes) for nodes in self._moved(jaxpr, eqn, operands, range(_MOVES[name]))]
         if name in ("scatter", "scatter-add", "scatter-sub"):
-            return [_Varying(self._scatter(jaxpr, eqn, operands))]
-        return [_Varying(np.asarray(self._one_result(eqn, operands)))]
+            return [_Varying(self._without_overflow(eqn, self._scatter(eqn, operands)))]
+        return [_Varying(self._without_overflow(eqn, np.asarray(self._one_result(eqn, operands))))]
+
+    def _without_overflow(self, eqn: jex.JaxprEqn, nodes: np.ndarray) -> np.ndarray:
+        is_integer = jnp.issubdtype(array_type(eqn.outvars[0]).dtype, jnp.integer)
+        if is_integer and any(self._largest(node) >= 2**31 for node in nodes.ravel().tolist()):
+            raise _unsupported("integers that may overflow")
+        return nodes
+
+    def _largest(self, index: int) -> float:
+        """A bound of the absolute value of an integer that is computed from truth values and constants."""
+        if index not in self._integer_bounds:
+            operation, operands, parameter = self.graph.nodes[index]
+            is_truth = operation in ("lt", "le", "eq", "is_defined", "is_finite")
+            parts = [] if is_truth else [self._largest(operand) for operand in operands]
+            by_operation = {
+                "constant": abs(parameter),
+                "sum": sum(parts),
+                "scale": abs(parameter) * sum(parts),
+                "mul": math.prod(parts),
+                "power": sum(parts) ** 2,
+            }
+            self._integer_bounds[index] = float(by_operation.get(operation, max(parts, default=1)))
+        return self._integer_bounds[index]
 
     def _one_result(self, eqn: jex.JaxprEqn, operands: list[_Value]) -> np.ndarray:
         name, params, shape = eqn.primitive.name, eqn.params, array_type(eqn.outvars[0]).shape
@@ -191,7 +215,7 @@ class _Translator:
             return _each(self._elementwise["ne"], nodes, self.nodes(np.zeros(())))
         if jnp.issubdtype(wanted, jnp.floating):
             return nodes
-        if jnp.issubdtype(given, jnp.floating) or wanted not in (np.int32, np.int64):
+        if jnp.issubdtype(given, jnp.floating):
             raise _unsupported(f"a conversion from {given} to {wanted}")
         return nodes
 
@@ -200,7 +224,8 @@ class _Translator:
             return self.graph.select(which, *cases)
         chosen = cases[0]
         for number, case in enumerate(cases[1:], 1):
-            chosen = self.graph.select(self.graph.apply("le", self.graph.constant(number), which), chosen, case)
+            threshold = self.graph.constant(number - 0.5)  # at the integer itself, rounding would leave it undecided
+            chosen = self.graph.select(self.graph.apply("le", threshold, which), chosen, case)
         return chosen
 
     def _pow(self, bases: np.ndarray, exponents: np.ndarray) -> np.ndarray:
@@ -259,7 +284,7 @@ class _Translator:
             eqn = eqn.replace(params={**eqn.params, "fill_value": filler})
         return [np.asarray(moved).astype(int) for moved in evaluate(jaxpr, eqn, inputs)]
 
-    def _scatter(self, jaxpr: jex.Jaxpr, eqn: jex.JaxprEqn, operands: list[_Value]) -> np.ndarray:
+    def _scatter(self, eqn: jex.JaxprEqn, operands: list[_Value]) -> np.ndarray:
         target, indices, updates = operands
         if isinstance(indices, _Varying):
             raise _unsupported("`scatter` with an index that depends on the point")

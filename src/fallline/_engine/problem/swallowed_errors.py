@@ -1,0 +1,42 @@
+"""Whether a function's own `except` catches the error of a tracer, so that its trace is that of the handler."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from types import FrameType
+
+import jax
+
+__all__ = ["swallows_tracing_error"]
+
+_LIBRARIES = ("jax", "jaxlib", "numpy", "equinox", "fallline")  # they try and catch on purpose
+
+
+def swallows_tracing_error(trace: Callable[[], object]) -> bool:
+    """Whether an error of a tracer passes through the user's code while `trace()` runs to its end.
+
+    Comparing values cannot show this where the handler's answer is right in most of the domain.
+    """
+    errors: list[type] = []
+
+    def on_call(frame: FrameType, event: str, argument: object) -> Callable[..., object] | None:
+        return None if str(frame.f_globals.get("__name__")).partition(".")[0] in _LIBRARIES else on_event
+
+    def on_event(frame: FrameType, event: str, argument: tuple[type, BaseException, object]) -> Callable[..., object]:
+        if event == "exception" and _is_of_tracer(argument[1]):
+            errors.append(argument[0])
+        return on_event
+
+    debugger = sys.gettrace()
+    sys.settrace(on_call)  # for this thread alone
+    try:
+        trace()
+    finally:
+        sys.settrace(debugger)
+    return bool(errors)
+
+
+def _is_of_tracer(error: BaseException) -> bool:
+    is_assignment = isinstance(error, TypeError) and "JAX arrays are immutable" in str(error)
+    return is_assignment or isinstance(error, jax.errors.JAXTypeError | jax.errors.JAXIndexError)
