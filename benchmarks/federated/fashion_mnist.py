@@ -160,7 +160,7 @@ CASES = {
     "FedLoGe, norm=2": case(on_long_tail, functools.partial(ff.fed_loge, norm=2.0), 2),
     "FedLoGe, warm_start=False": case(on_long_tail, functools.partial(ff.fed_loge, warm_start=False), 2),
     "FedAvg, three tasks": case(on_tasks, False),
-    "FOT, three tasks": case(on_tasks, True),
+    "FOT, three tasks": case(on_tasks, True, 2),
 }
 
 if __name__ == "__main__":
