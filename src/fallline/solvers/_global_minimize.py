@@ -105,10 +105,9 @@ def global_minimize(
     lower, upper = _box(lower, upper)
     check_flag("vectorized", vectorized)
     is_batched = vectorized or parallel_map(workers) is not None
-    is_function = callable(problem) and not isinstance(problem, Problem)
-    if not is_function and is_batched:
+    meter = Meter(problem, vectorized=vectorized) if callable(problem) and not isinstance(problem, Problem) else None
+    if meter is None and is_batched:
         raise InputError("problem", type(problem).__name__, "a plain function, with workers or vectorized")
-    meter = Meter(problem, vectorized=vectorized) if is_function else None
 
     with contextlib.ExitStack() as stack, trial_runs():
         spec = ProblemSpec(meter or problem, None, args, constraints=constraints, lower=lower, upper=upper)

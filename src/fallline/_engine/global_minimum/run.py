@@ -155,8 +155,16 @@ class _GlobalRun:
 
         center = problem.lower / 2 + problem.upper / 2  # users often put their guess there
         starts = np.array([center if incumbent.x is None else incumbent.x])
-        limits = {"calls": calls, "seconds": seconds, "stop": self._must_stop}
-        found = search_box(merit, problem.lower, problem.upper, seed=self._random, starts=starts, **limits)
+        found = search_box(
+            merit,
+            problem.lower,
+            problem.upper,
+            seed=self._random,
+            starts=starts,
+            calls=calls,
+            seconds=seconds,
+            stop=self._must_stop,
+        )
         self._searched += found.calls
         self._gaps.measure_variation(found.sample, found.values[0])
         points = np.array([problem.inside(point) for point in found.points[found.values < np.inf]])
@@ -316,8 +324,8 @@ class _GlobalRun:
         lower_bound = min(self._lower_bound, incumbent.value)
         if not is_feasible and lower_bound < np.inf:
             obstacle = obstacle or "no feasible point was found"
-        columns = np.transpose(self._history)
-        history = dict(zip(("seconds", "value", "lower_bound"), columns, strict=True))
+        seconds, values, bounds = np.transpose(self._history)
+        history = {"seconds": seconds, "value": values, "lower_bound": bounds}
         proof = Proof(float(lower_bound), float(value), self._tolerance, obstacle, self._boxes, history)
 
         best = concluded(incumbent.solver, best, proof, was_interrupted=self._interrupted())

@@ -5,8 +5,12 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from types import FrameType
+from typing import TYPE_CHECKING
 
 import jax
+
+if TYPE_CHECKING:
+    from _typeshed import TraceFunction
 
 __all__ = ["swallows_tracing_error"]
 
@@ -20,10 +24,10 @@ def swallows_tracing_error(trace: Callable[[], object]) -> bool:
     """
     errors: list[type] = []
 
-    def on_call(frame: FrameType, event: str, argument: object) -> Callable[..., object] | None:
+    def on_call(frame: FrameType, event: str, argument: object) -> TraceFunction | None:
         return None if str(frame.f_globals.get("__name__")).partition(".")[0] in _LIBRARIES else on_event
 
-    def on_event(frame: FrameType, event: str, argument: tuple[type, BaseException, object]) -> Callable[..., object]:
+    def on_event(frame: FrameType, event: str, argument: tuple[type, BaseException, object]) -> TraceFunction:
         if event == "exception" and _is_of_tracer(argument[1]):
             errors.append(argument[0])
         return on_event
