@@ -12,7 +12,7 @@ BIN    := .venv/bin
 SHELL  := /bin/bash
 # A Ctrl-C in the middle of an installation must not leave a stamp behind.
 .DELETE_ON_ERROR:
-.PHONY: help demo test test-slow test-all test-torch check lint types contracts docs bench clean \
+.PHONY: help demo test test-slow test-all test-torch check lint types contracts docs tables bench clean \
         release-check docs-executed claims evidence evidence-check test-oldest test-newest
 .DEFAULT_GOAL := help
 
@@ -105,10 +105,14 @@ docs: .venv/docs.stamp  ## The documentation, without running its examples, into
 	@$(call SPHINX,off)
 	@echo "docs/_build/html/index.html"
 
+tables: .venv/library.stamp  ## Rewrite the generated tables in docs/ from the results of benchmarks and claims
+	@$(BIN)/python docs/generated_tables.py
+
 # ---- what must hold before a release ----------------------------------------------------------
 
 evidence: .venv/dev.stamp  ## Measure the evidence of every method whose code has changed; hours, and resumable
 	@$(BIN)/fallline claim --stale --commit || [ $$? -eq 6 ]
+	@$(BIN)/python docs/generated_tables.py
 
 release-check: docs-executed claims test-oldest test-newest evidence-check  ## The five targets below; about two hours on two cores
 
@@ -138,6 +142,7 @@ test-newest: .venv/dev.stamp  ## The fast tests with the newest versions, as `pi
 
 bench: .venv/bench.stamp  ## The benchmarks, one after the other; results go to benchmarks/results/
 	@$(BIN)/python -m benchmarks
+	@$(BIN)/python docs/generated_tables.py
 
 clean:  ## Remove everything that was built, the virtual environment too
 	@rm -rf .venv build dist demo-report docs/_build docs/methods docs/jupyter_execute .pytest_cache .ruff_cache .hypothesis .import_linter_cache

@@ -5,7 +5,6 @@ import importlib
 import importlib.util
 import inspect
 import itertools
-import json
 import multiprocessing
 import pkgutil
 import re
@@ -13,6 +12,8 @@ import shutil
 import sys
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
+
+import generated_tables
 
 import fallline
 from fallline import parts
@@ -27,8 +28,7 @@ ROOT = DOCS.parent
 METHODS = DOCS / "methods"
 EXAMPLE = "**Example:**"
 MAIN_FUNCTIONS = {f"fallline.{row.room}.{row.function}" for row in catalog().values()}
-SUBPACKAGES = sorted({row.room for row in catalog().values()})
-PLACES = [getattr(fallline, room) for room in ("problems", *SUBPACKAGES)]
+PLACES = [getattr(fallline, room) for room in ("problems", *generated_tables.SUBPACKAGES)]
 
 # ---- a page for each method ------------------------------------------------------------------
 
@@ -229,14 +229,14 @@ def number(check):
 
 def methods():
     """The methods of each subpackage, by the problem that one has."""
-    for room in SUBPACKAGES:
+    for room in generated_tables.SUBPACKAGES:
         yield f"\n## {room.capitalize()}\n\n{getattr(fallline, room).__doc__}\n"
         yield from cards(row for row in catalog().values() if row.room == room)
 
 
 def gallery():
     """A dozen methods for the first page: one of each subpackage, then a second one, until there are enough."""
-    grouped = ([row for row in catalog().values() if row.room == room] for room in SUBPACKAGES)
+    grouped = ([row for row in catalog().values() if row.room == room] for room in generated_tables.SUBPACKAGES)
     turns = itertools.chain.from_iterable(itertools.zip_longest(*grouped))
     yield from cards(itertools.islice(filter(None, turns), 12))
 
@@ -249,33 +249,6 @@ def cards(rows):
         shown = f"[![{row.title}]({small.relative_to(DOCS)})]({page})" if small.exists() else ""
         yield f"- {shown}\n  I have {row.have}.\\\n  Use [{row.title}]({page}).\n"
     yield "```\n"
-
-
-def evidence():
-    """How many methods have each label; then all methods, with their headline's result and their other claims."""
-    stored = {name: committed(name) for name in catalog()}
-    labels = [str(label(row, stored[row.id])) for row in catalog().values()]
-    counts = sorted(((labels.count(name), name) for name in set(labels)), reverse=True)
-    yield f"\n\nOf {len(labels)} methods: {', '.join(f'{count} *{name}*' for count, name in counts)}.\n"
-    yield "\n| method | label | the paper's scale | our scale | other claims that did not hold | version |\n"
-    yield "|---|---|---|---|---|---|\n"
-    for row, result in zip(catalog().values(), labels, strict=True):
-        found = stored[row.id] or {"claims": [], "versions": {}}
-        main = [claim for claim in found["claims"] if claim["name"] in row.headline.claims]
-        marks = "†" * any(claim["kind"] == "comparison" and not has_interval(claim) for claim in main)
-        marks += "‡" * any(claim["name"] in row.revised and "confirmation" not in claim for claim in main)
-        others = [claim for claim in found["claims"] if claim not in main]
-        missed = ", ".join(claim["name"] for claim in others if outcome(row, claim) not in ("reproduced", "passed"))
-        marks += f" On a [full data set](large_data.md#fashion-mnist): {row.headline.full_data}" * bool(
-            row.headline.full_data
-        )
-        cells = [f"[{row.title}](methods/{row.id}.md) ({row.use})", f"**{result}** {marks}", row.headline.paper_scale]
-        yield f"| {' | '.join([*cells, row.headline.our_scale, missed, found['versions'].get('fallline', '')])} |\n"
-
-
-def has_interval(claim):
-    """Whether a claim was judged by confidence intervals."""
-    return bool(claim.get("effects")) or all(check["interval"] for check in claim["checks"])
 
 
 def interface():
@@ -321,57 +294,20 @@ def changelog():
     yield (ROOT / "CHANGELOG.md").read_text("utf-8")
 
 
-def benchmark(name):
-    """The recorded results of a benchmark, such as "solvers/nist", as tables with their command and hardware."""
-    found = json.loads((ROOT / "benchmarks" / "results" / f"{name}.json").read_text("utf-8"))
-    tables = {title: rows for title, rows in found["tables"].items() if rows and not title.startswith("profile:")}
-    for title, rows in merged(tables):
-        columns = list(dict.fromkeys(column for row in rows.values() for column in row))
-        yield f"\n| {' | '.join([title, *columns])} |\n|{'---|' * (len(columns) + 1)}\n"
-        for heading, row in rows.items():
-            yield f"| {' | '.join(map(cell, [heading, *(row.get(column, '') for column in columns)]))} |\n"
-    machine = found["hardware"]
-    yield f"\nMeasured by `{found['command']}` on {machine['cores']} cores ({machine['processor']}).\n"
-
-
-def merged(tables):
-    """Each table as its title and its rows by columns. Consecutive lists of figures become the rows of one table where
-    more than half of the names of the shorter list are in the other."""
-    groups, names = [], set()
-    for title, rows in tables.items():
-        flat = set() if any(isinstance(row, dict) for row in rows.values()) else set(rows)
-        if 2 * len(flat & names) > min(len(flat), len(names)):
-            groups[-1][title] = rows
-        else:
-            groups.append({title: rows})
-        names = flat
-    for group in groups:
-        if len(group) > 1:
-            yield "", group
-        else:
-            [(title, rows)] = group.items()
-            yield title, {heading: row if isinstance(row, dict) else {"": row} for heading, row in rows.items()}
-
-
-def cell(value):
-    """A recorded value in a table: floats to three digits, and large numbers with separators."""
-    if isinstance(value, float):
-        rounded = float(f"{value:.3g}")
-        return f"{rounded:,.0f}" if 1e3 <= abs(rounded) < 1e9 else f"{value:z.3g}"
-    return f"{value:,}" if type(value) is int else str(value).replace("|", r"\|")
-
-
 def filled(text):
     """The text of a committed page with what is drawn from the package.
 
     Outputs of examples are cached by their code and by what the page says of its kernel. So it says there which code of
     the library the examples run: a change of that code runs them again.
     """
-    for part in (methods, gallery, evidence, interface, changelog):
+    # Here a method has a page and a picture, which the committed tables cannot link to.
+    text = generated_tables.updated(
+        text, methods=methods, evidence=lambda: generated_tables.evidence(lambda row: f"methods/{row.id}.md")
+    )
+    for part in (gallery, interface, changelog):
         place = f"<!-- {part.__name__} -->"
         if place in text:
             text = text.replace(place, "".join(part()))
-    text = re.sub(r"<!-- benchmark (\S+) -->", lambda found: "".join(benchmark(found[1])), text)
     return text.replace("\n  name: python3\n", f"\n  name: python3\n  runs: {hash_behind(code_of(text))}\n", 1)
 
 

@@ -1,4 +1,4 @@
-"""The tables that the documentation draws from the results of the benchmarks."""
+"""The tables that the documentation generates from the results of the benchmarks and the claims."""
 
 import importlib.util
 import json
@@ -12,21 +12,21 @@ MEASURED = "\nMeasured by `python -m some` on 2 cores (Z80).\n"
 
 
 @pytest.fixture(scope="module")
-def pages():
-    spec = importlib.util.spec_from_file_location("pages", ROOT / "docs" / "pages.py")
+def generator():
+    spec = importlib.util.spec_from_file_location("generated_tables", ROOT / "docs" / "generated_tables.py")
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     return module
 
 
 @pytest.fixture
-def rendered(pages, tmp_path, monkeypatch):
+def rendered(generator, tmp_path, monkeypatch):
     def render(tables):
         found = {"command": "python -m some", "hardware": {"cores": 2, "processor": "Z80"}, "tables": tables}
         (tmp_path / "benchmarks" / "results").mkdir(parents=True)
         (tmp_path / "benchmarks" / "results" / "some.json").write_text(json.dumps(found), "utf-8")
-        monkeypatch.setattr(pages, "ROOT", tmp_path)
-        return "".join(pages.benchmark("some"))
+        monkeypatch.setattr(generator, "ROOT", tmp_path)
+        return "".join(generator.benchmark("some"))
 
     return render
 
@@ -43,10 +43,24 @@ def test_cells_stand_under_their_own_columns(rendered):
     assert rendered({"t": rows, "empty": {}}) == table + MEASURED
 
 
-def test_each_result_is_shown_once_and_its_command_exists(pages):
+def test_each_result_is_shown_once_and_its_command_exists(generator):
     text = "".join(page.read_text("utf-8") for page in (ROOT / "docs").glob("*.md"))
     names = re.findall(r"<!-- benchmark (\S+) -->", text)
     assert names and len(names) == len(set(names))
     for name in names:
         assert (ROOT / "benchmarks" / f"{name}.py").exists()
-        assert f"`python -m benchmarks.{name.replace('/', '.')}`" in "".join(pages.benchmark(name))
+        assert f"`python -m benchmarks.{name.replace('/', '.')}`" in "".join(generator.benchmark(name))
+
+
+def test_the_committed_tables_match_their_sources(generator):
+    assert [page.name for page in generator.outdated()] == [], "run `python docs/generated_tables.py`"
+
+
+def test_a_bare_comment_gets_its_table_and_an_old_table_is_replaced(generator):
+    def block(name, body):
+        return f"<!-- benchmark {name} -->\n{body}\n<!-- end benchmark {name} -->"
+
+    page = f"<!-- benchmark a -->\nprose\n{block('b', 'old')}\nmore prose\n"
+    expected = f"{block('a', 'A')}\nprose\n{block('b', 'B')}\nmore prose\n"
+    assert generator.updated(page, benchmark=str.upper) == expected
+    assert generator.updated(expected, benchmark=str.upper) == expected

@@ -1,0 +1,137 @@
+"""The generated tables of the documentation: benchmarks, the list of methods, and the results of the claims.
+
+`make tables` rewrites them from `benchmarks/results/`, the catalog and the evidence. A table stands between
+`<!-- benchmark solvers/nist -->` and `<!-- end benchmark solvers/nist -->`. To add one, write the first comment.
+"""
+
+import json
+import re
+import warnings
+from pathlib import Path
+
+import fallline
+from fallline.claims.evidence import committed
+from fallline.claims.labels import label, outcome
+from fallline.claims.registry import catalog
+
+DOCS = Path(__file__).parent
+ROOT = DOCS.parent
+SUBPACKAGES = sorted({row.room for row in catalog().values()})
+MARKED = re.compile(r"^<!-- (benchmark \S+|methods|evidence) -->(?:.*?^<!-- end \1 -->)?", re.DOTALL | re.MULTILINE)
+
+
+def updated(text, **generators):
+    """The text of a page with its tables generated anew. `generators` replace those of this module, by name."""
+    generators = {"benchmark": benchmark, "methods": methods, "evidence": evidence, **generators}
+
+    def generate(found):
+        name, *arguments = found[1].split()
+        if generators[name] is benchmark and not results_file(*arguments).exists():
+            warnings.warn(f"no table for {found[1]}: {results_file(*arguments)} is missing", stacklevel=1)
+            return found[0]
+        return f"<!-- {found[1]} -->\n{''.join(generators[name](*arguments))}\n<!-- end {found[1]} -->"
+
+    return MARKED.sub(generate, text)
+
+
+def outdated():
+    """The pages whose tables differ from their sources, with their new text."""
+    texts = {page: page.read_text("utf-8") for page in sorted(DOCS.glob("*.md"))}
+    return {page: new for page, text in texts.items() if (new := updated(text)) != text}
+
+
+def source_file(row):
+    """The module of a method, whose docstring describes it. Its page exists only in the built documentation."""
+    return f"../src/{row.module.replace('.', '/')}.py"
+
+
+def methods():
+    """The methods of each subpackage, by the problem that one has."""
+    for room in SUBPACKAGES:
+        yield f"\n## {room.capitalize()}\n\n{getattr(fallline, room).__doc__}\n"
+        yield "\n| I have | method | call | code checked against |\n|---|---|---|---|\n"
+        for row in catalog().values():
+            if row.room == room:
+                link, call = f"[{row.title}]({source_file(row)})", f"`fl.{room}.{row.function}`"
+                yield f"| {' | '.join(map(cell, [row.have, link, call, row.checked_against]))} |\n"
+
+
+def evidence(link=source_file):
+    """How many methods have each label; then all methods, with their headline's result and their other claims.
+
+    `link` gives the target of the link of a method.
+    """
+    stored = {name: committed(name) for name in catalog()}
+    labels = [str(label(row, stored[row.id])) for row in catalog().values()]
+    counts = sorted(((labels.count(name), name) for name in set(labels)), reverse=True)
+    yield f"\nOf {len(labels)} methods: {', '.join(f'{count} *{name}*' for count, name in counts)}.\n"
+    yield "\n| method | label | the paper's scale | our scale | other claims that did not hold | version |\n"
+    yield "|---|---|---|---|---|---|\n"
+    for row, result in zip(catalog().values(), labels, strict=True):
+        found = stored[row.id] or {"claims": [], "versions": {}}
+        main = [claim for claim in found["claims"] if claim["name"] in row.headline.claims]
+        marks = "†" * any(claim["kind"] == "comparison" and not has_interval(claim) for claim in main)
+        marks += "‡" * any(claim["name"] in row.revised and "confirmation" not in claim for claim in main)
+        others = [claim for claim in found["claims"] if claim not in main]
+        missed = ", ".join(claim["name"] for claim in others if outcome(row, claim) not in ("reproduced", "passed"))
+        marks += f" On a [full data set](large_data.md#fashion-mnist): {row.headline.full_data}" * bool(
+            row.headline.full_data
+        )
+        cells = [f"[{row.title}]({link(row)}) ({row.use})", f"**{result}** {marks}", row.headline.paper_scale]
+        yield f"| {' | '.join([*cells, row.headline.our_scale, missed, found['versions'].get('fallline', '')])} |\n"
+
+
+def has_interval(claim):
+    """Whether a claim was judged by confidence intervals."""
+    return bool(claim.get("effects")) or all(check["interval"] for check in claim["checks"])
+
+
+def results_file(name):
+    """The JSON file of a benchmark."""
+    return ROOT / "benchmarks" / "results" / f"{name}.json"
+
+
+def benchmark(name):
+    """The recorded results of a benchmark, such as "solvers/nist", as tables with their command and hardware."""
+    found = json.loads(results_file(name).read_text("utf-8"))
+    tables = {title: rows for title, rows in found["tables"].items() if rows and not title.startswith("profile:")}
+    for title, rows in merged(tables):
+        columns = list(dict.fromkeys(column for row in rows.values() for column in row))
+        yield f"\n| {' | '.join([title, *columns])} |\n|{'---|' * (len(columns) + 1)}\n"
+        for heading, row in rows.items():
+            yield f"| {' | '.join(map(cell, [heading, *(row.get(column, '') for column in columns)]))} |\n"
+    machine = found["hardware"]
+    yield f"\nMeasured by `{found['command']}` on {machine['cores']} cores ({machine['processor']}).\n"
+
+
+def merged(tables):
+    """Each table as its title and its rows by columns. Consecutive lists of figures become the rows of one table where
+    more than half of the names of the shorter list are in the other."""
+    groups, names = [], set()
+    for title, rows in tables.items():
+        flat = set() if any(isinstance(row, dict) for row in rows.values()) else set(rows)
+        if 2 * len(flat & names) > min(len(flat), len(names)):
+            groups[-1][title] = rows
+        else:
+            groups.append({title: rows})
+        names = flat
+    for group in groups:
+        if len(group) > 1:
+            yield "", group
+        else:
+            [(title, rows)] = group.items()
+            yield title, {heading: row if isinstance(row, dict) else {"": row} for heading, row in rows.items()}
+
+
+def cell(value):
+    """A recorded value in a table: floats to three digits, and large numbers with separators."""
+    if isinstance(value, float):
+        rounded = float(f"{value:.3g}")
+        return f"{rounded:,.0f}" if 1e3 <= abs(rounded) < 1e9 else f"{value:z.3g}"
+    return f"{value:,}" if type(value) is int else str(value).replace("|", r"\|")
+
+
+if __name__ == "__main__":
+    for page, text in outdated().items():
+        page.write_text(text, "utf-8")
+        print(f"rewrote {page.relative_to(ROOT)}")
