@@ -33,7 +33,13 @@ def python(*args: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, *args], capture_output=True, text=True, timeout=300)
 
 
-README_SAYS = ("activation before the loss", "loss 0.74, and then 0.00", "strict saddle", "global minimum", "72.5  ± 1.7")
+README_SAYS = (
+    "activation before the loss",
+    "loss 0.74, and then 0.00",
+    "strict saddle",
+    "global minimum",
+    "72.5  ± 1.7",
+)
 WITH_CODE = [
     pytest.param(path, id=path.name, marks=pytest.mark.slow if path.name == "README.md" else pytest.mark.release)
     for path in DOCUMENTS
