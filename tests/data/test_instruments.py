@@ -44,11 +44,13 @@ def test_a_run_longer_than_a_day(name):
         ("Time", ["59:30", "1:00:30"], [3570, 3630]),
         ("Time", ["10:00", "10:00:30"], [36_000, 36_030]),
         ("Time", ["10:30", "11:00"], [37_800, 39_600]),
+        ("Operator's time", ["10:30", "11:00"], [37_800, 39_600]),
+        ("Time", ["00:00", "08:00", "16:00"], [0, 28_800, 57_600]),
         ("Time", ["23:00:00", "1 day, 1:00:00", "2 days 00:00:00", "2.01:00:00"], [82_800, 90_000, 172_800, 176_400]),
     ],
 )
 def test_times_whose_form_is_known(name, cells, expected, read):
-    assert seconds(read(f"{name}\tA1\n" + "".join(f"{cell}\t1\n" for cell in cells))) == expected
+    assert seconds(read(f"{name}\tA1\n" + "".join(f"{cell}\t1\n" for cell in cells)), name) == expected
 
 
 def test_a_stopwatch_needs_its_form(read):
@@ -83,7 +85,7 @@ BLOCKS = {
     "titles": "Read 1\n\n" + HEAD + rows(12) + "\nRead 2\n\n" + HEAD + rows(7, sign=-1),
     "wavelengths": "450\n\n" + HEAD + rows(12) + "0:00:00\n" * 9 + "\n600\n\n" + HEAD + rows(7, sign=-1),
     "the header again": HEAD + rows(12) + "\n" + HEAD + rows(7, sign=-1),
-    "comments": HEAD + rows(12) + "# scan 2\n" + rows(7, sign=-1),
+    "comments": HEAD + rows(12) + "# scan 2\n" + HEAD + rows(7, sign=-1),
 }
 
 
@@ -106,6 +108,25 @@ def test_blocks_in_a_workbook_and_beyond_the_first_lines(read):
 def test_files_that_were_joined_stay_one_table_with_a_note(read):
     reading = read(HEAD + rows(12) + HEAD + rows(7)).select(["A1"]).reading
     assert reading.rows == 19 and "--block" in reading.notes[0]
+
+
+XY = "x,y\n" + rows(8, "{i},{y}", 1)
+ORDINARY = {
+    "replicates below a comment": (XY + "# run 2\n" + rows(8, "{i},{y}", 1), 16),
+    "two repeated points": (XY + "\n" + rows(2, "{i},{y}", 1), 10),
+    "a second page out of order": (XY + "\n# page 2\nx,y\n3,1\n", 9),
+    "blanks of a calibration": (XY + "0,0\n" * 3, 11),
+    "a blank without a remark": ("x,y,note\n" + rows(8, "{i},{y},ok", 1) + "0,0,\n", 9),
+    "settings above": ("channel,gain\n1,10\n2,10\n\n" + XY, 8),
+    "labels without values": ("a,b,x,y\n" + rows(4, "A,n,{i},{y}") + "A,n,,\n" + rows(4, "B,s,{i},{y}"), 8),
+    "labeled files joined": ("x,id,y\n" + rows(4, "{i},1,{y}") + "\nx,id,y\n" + rows(4, "{i},2,{y}"), 8),
+}
+
+
+@pytest.mark.parametrize("case", ORDINARY)
+def test_ordinary_tables_are_read_whole(case, read):
+    text, count = ORDINARY[case]
+    assert read(text).select(["x", "y"]).reading.rows == count
 
 
 def test_repeated_names(read):

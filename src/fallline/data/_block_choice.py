@@ -30,9 +30,7 @@ def chosen_blocks(read: Read, file: str, options: TableOptions, argument: str) -
     if options.block is None and not any(block.is_apart for block in blocks[1:]):
         whole = _as_one_table(read, grid, blocks, options)
         if len(blocks) > 1:
-            said = (
-                f"the first column begins again in line {blocks[1].first}: {len(blocks)} blocks are read as one table"
-            )
+            said = f"another table may begin in line {blocks[1].first}: {len(blocks)} blocks are read as one"
             whole.layout.notes.append(f"{said} (--block N reads one, --block all numbers them)")
         return whole
     if options.block is None:

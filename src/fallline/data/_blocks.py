@@ -21,13 +21,14 @@ __all__ = ["Block", "blocks_of", "in_words"]
 _MAX_INSPECTED = 20_000  # rows that do not begin with a number; any further ones count as data
 _CELLS = 100  # of a row, that decide what it is
 _MIN_ROWS = 3  # of a block without a header
+_SETTINGS = 4  # times as many rows has a table than a list of settings above it, at least
 
 
 @dataclasses.dataclass
 class Block:
     """Rows of data from line `first` to line `last`, below a `heading` of titles and names that begins at line `top`.
 
-    A block that is not `is_apart` begins again where the one before began, but has no title to say so.
+    A block that is not `is_apart` may be a table of its own, but has no title to say so.
     """
 
     top: int
@@ -97,7 +98,7 @@ def blocks_of(above: Sequence[Row], columns: Sequence[Any], lines: np.ndarray, l
     cuts = sorted({0, *gaps, len(data)})
     for start, end in itertools.pairwise(cuts):
         gap, own = gaps.get(start, []), data[[start, min(start + 1, end - 1), end - 1]].tolist()
-        heading = [row for row in gap if _is_words(row) or row.line in titles]
+        heading = [row for row in gap if (_is_words(row) and not _lacks_values(row, layout)) or row.line in titles]
         cells = [cells_at(line) for line in own]
         block = Block(gap[0].line if gap else own[0], heading, own[0], own[-1], end - start, cells)
         is_apart = _separation(blocks[-1], block, gap, layout) if blocks else True
@@ -111,7 +112,10 @@ def blocks_of(above: Sequence[Row], columns: Sequence[Any], lines: np.ndarray, l
     longest = max(
         blocks, key=lambda block: block.rows * (block.form[1] == "value" or block.last >= layout.first), default=None
     )
-    return [block for block in blocks if longest is not None and _is_table(block, longest)]
+    # Blocks that are not apart stay or go together, so that a short run of replicates is not lost.
+    groups = list(itertools.accumulate(block.is_apart for block in blocks))
+    tables = {k for k, block in zip(groups, blocks, strict=True) if longest and _is_table(block, longest, layout)}
+    return [block for k, block in zip(groups, blocks, strict=True) if k in tables]
 
 
 def _filled(cells: Sequence[str]) -> list[str]:
@@ -123,6 +127,12 @@ def _is_data(row: Row, numeric: Sequence[int]) -> bool:
     kinds = [kind(cell) for cell in row.cells[:_CELLS]]
     own = {kinds[place] for place in numeric if place < len(kinds)}
     return (kinds.count("value") > 1 or own - {"missing"} == {"value"}) and not _is_comment(row)
+
+
+def _lacks_values(row: Row, layout: Layout) -> bool:
+    """Whether a row of the table has its labels, and only missing values in the columns of numbers."""
+    is_missing = all(kind(cell) == "missing" for place, cell in enumerate(row.cells) if place in layout.numeric)
+    return row.line > layout.first and is_missing and len(_filled(row.cells)) > 1 and not _is_comment(row)
 
 
 def _is_comment(row: Row) -> bool:
@@ -147,7 +157,9 @@ def _names(row: Row) -> list[str]:
 def _separation(before: Block, block: Block, gap: list[Row], layout: Layout) -> bool | None:
     """Whether the rows of `gap` set a block apart (True), only hint at that (False), or interrupt one table (None)."""
     has_blank = any(not _filled(row.cells) for row in gap)
-    has_title = any(not _names(row) for row in block.heading) or len({tuple(_names(row)) for row in block.heading}) > 2
+    words = [row for row in block.heading if not _is_comment(row)]
+    has_comment = len(words) < len(block.heading)
+    has_title = any(not _names(row) for row in words) or len({tuple(_names(row)) for row in words}) > 2
     has_title &= has_blank or bool(block.names) or 0 in layout.numeric  # or else it is a label without its values
     place = min(layout.numeric[0], len(before.cells[0]) - 1, len(block.cells[0]) - 1, len(before.cells[-1]) - 1)
     first, second, last = (rough_value(cells[min(place, len(cells) - 1)]) for cells in before.cells)
@@ -166,19 +178,29 @@ def _separation(before: Block, block: Block, gap: list[Row], layout: Layout) -> 
         block.names
         and block.names != before.names
         and not is_remark
-        and (has_blank or has_title or restarts or is_header)
+        and (has_blank or has_title or has_comment or restarts or is_header)
     ):
         return True
     if has_title and (restarts or (block.names and not continues) or (has_blank and block.form[1:] != before.form[1:])):
         return True
-    if restarts and (has_blank or block.names):
-        return bool(has_blank and block.names)
-    return None
+    if restarts and (has_blank or has_comment or block.names):
+        return bool(block.names) and (has_blank or has_comment) and not _is_labeled(before, block)
+    return False if has_comment and block.names and not continues else None
 
 
-def _is_table(block: Block, longest: Block) -> bool:
-    if block is longest:
+def _is_labeled(before: Block, block: Block) -> bool:
+    """Whether a column has one name or whole number in the first block, and another in the second."""
+    own = [[set(column) for column in zip(*one.cells, strict=False)] for one in (before, block)]
+    labels = [a | b for a, b in zip(*own, strict=False) if len(a) == len(b) == 1 and a != b]
+    return any(all(cell.isdecimal() or kind(cell) == "text" for cell in pair) for pair in labels)
+
+
+def _is_table(block: Block, longest: Block, layout: Layout) -> bool:
+    if block is longest or (block.names and block.names == longest.names and block.form == longest.form):
         return True
+    is_preamble = layout.header is not None and block.last < layout.header.line
+    if is_preamble and _SETTINGS * block.rows <= longest.rows and not set(block.names) & set(longest.names):
+        return False
     if block.rows < _MIN_ROWS - bool(block.names):
         return False
     return block.form == longest.form or (

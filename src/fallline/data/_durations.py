@@ -18,8 +18,9 @@ __all__ = ["Clock", "as_clock", "read_clock", "with_elapsed_times"]
 _CLOCK = (
     rf"(?i)^(?P<days>{DAYS})?(?P<first>\d{{1,5}}):(?P<second>[0-5]\d)(?::(?P<third>[0-6]\d))?(?P<fraction>[.,]\d+)?$"
 )
-_HOURS = re.compile(r"(?i)\bh+\s*:|(?<![a-z])(?:h|hrs?|hours?|std)(?![a-z])")
-_MINUTES = re.compile(r"(?i)\bm+\s*:|(?<![a-z])(?:s|secs?|seconds?|mins?|minutes?)(?![a-z])")
+_HOURS = re.compile(r"(?i)\bh+\s*:|(?<![a-z])(?:h|hrs?|hours?|std|of.day|local|utc|gmt|uhrzeit)(?![a-z])")
+# A unit ends the name: neither `Min Time` nor `Operator's time` has one.
+_MINUTES = re.compile(r"(?i)\bm+\s*:|(?<![a-z'’])(?:s|secs?|seconds?|mins?|minutes?)(?:\s*[)\]]|[^a-z]*$)")
 _ISO = re.compile(r"P(?:(\d+)D)?T(\d+)H(\d+)M(\d+(?:\.\d+)?)S")  # as OpenDocument stores a time
 _DAY_ZERO = datetime.datetime(1899, 12, 31)  # of Excel, which shows 28:00 in a format of times as 1 January 1900, 4:00
 _LAST_ELAPSED = datetime.datetime(1900, 3, 1)  # from here on, Excel's calendar is off by its leap day of 1900
@@ -71,11 +72,17 @@ def read_clock(column: Any, name: str, form: str | None) -> Clock | None:
         form = "m:ss" if lengths[1] < lengths[0] else "h:mm"
     else:  # a stopwatch begins at 0 or passes 24, and times of day that begin at midnight fill the day
         form, hours = "h:mm", first[is_time]
-        is_doubtful = hours.max() > 24 or (hours[0] <= 1 and hours.max() != 23)
+        is_doubtful = hours.max() > 24 or (hours[0] <= 1 and not _fills_a_day(as_hours[is_time]))
     meant, other = ("minutes and seconds", "h:mm") if form == "m:ss" else ("hours and minutes", "m:ss")
     row = int(np.argmax(is_short & (as_hours > 0)))
     note = f"{column[row].as_py()} is read as {meant} (--clock {other})"
     return Clock(as_minutes if form == "m:ss" else as_hours, note, row if is_doubtful else None)
+
+
+def _fills_a_day(seconds: np.ndarray) -> bool:
+    """Whether times reach the last hour of a day, or midnight by their last step, as 15:00, 18:00, 21:00 do."""
+    last = np.unique(seconds)[-2:]
+    return bool(23 * 3600 <= last[-1] <= 86_400 or 2 * last[-1] - last[0] == 86_400)
 
 
 def as_clock(seconds: float) -> str:

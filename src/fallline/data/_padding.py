@@ -13,7 +13,7 @@ from .cells import kind, rough_value
 __all__ = ["count_zero_rows", "without_padding"]
 
 _ZERO = re.compile(r"[0:.,]*")
-_MIN_ZERO_ROWS = 3  # that have all cells; one or two may be the blanks of a calibration
+_MIN_ZERO_ROWS = 5  # that have readings; fewer may be the replicated blanks of a calibration
 
 
 def without_padding(lines: Sequence[str]) -> list[str]:
@@ -45,8 +45,13 @@ def count_zero_rows(rows: Sequence[Sequence[str]], place: int) -> int:
     """How many of these last rows of a table have only zeros, where the column at `place` has increased before."""
     count = next((k for k, row in enumerate(reversed(rows)) if not _is_zero(row, place)), 0)
     values = [rough_value(row[place]) for row in rows[max(len(rows) - count - 5, 0) : len(rows) - count]]
-    is_full = count and sum(map(bool, rows[-1])) >= sum(map(bool, rows[-count - 1]))
-    return count if len(values) > 1 and np.all(np.diff(values) > 0) and count >= _MIN_ZERO_ROWS * is_full else 0
+    if len(values) < 2 or not np.all(np.diff(values) > 0):
+        return 0
+    if ":" in rows[-1][place]:  # a time that falls back to 0 is no blank, but may be midnight
+        is_full = sum(map(bool, rows[-1])) >= sum(map(bool, rows[-count - 1]))
+        return count if count > 2 or not is_full else 0
+    has_readings = sum(map(bool, rows[-1])) > 1
+    return count if count >= _MIN_ZERO_ROWS or not has_readings else 0
 
 
 def _is_zero(row: Sequence[str], place: int) -> bool:
