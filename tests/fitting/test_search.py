@@ -7,6 +7,7 @@ from scipy import integrate, optimize
 import fallline as fl
 from fallline.compat.scipy import curve_fit
 from fallline.fitting._residual_checks import Checks, Series
+from fallline.fitting.single import is_better
 
 X = np.linspace(0, 100, 100)
 
@@ -157,3 +158,35 @@ def test_noise_is_seldom_poor_and_a_pattern_is(count):
     assert poor(white + 20 * np.sin(5 * index / count)) == 1
     if count > 12:
         assert poor(white + 3 * np.sin(1.6 * index)) > 0.99 and poor(white + gauss(index, 20, 30, 2)) > 0.99
+
+
+def test_rounded_data_and_sorted_replicates_get_no_warning():
+    def line(x, a, b):
+        return a * x + b
+
+    assert not fl.fit(line, X, np.round(0.03 * X, 1), [1, 1]).warnings
+    assert fl.fit(line, X, np.round(0.03 * X + 2e-4 * X**2, 1), [1, 1]).warnings
+    doses = np.repeat(np.arange(5.0), 20)
+    scatter = np.sort(noise(0, 5, 20)).ravel()
+    assert not fl.fit(line, doses, 2 * doses + scatter, [1, 1]).warnings
+    assert fl.fit(line, doses, doses**2 + scatter, [1, 1]).warnings
+
+
+def test_a_line_through_a_short_parabola_gets_a_warning():
+    x = np.arange(12.0)
+    assert "correlated" in fl.fit(lambda x, a, b: a * np.asarray(x) + b, x, x**2, [1, 1]).warnings[0]
+
+
+def test_an_alias_does_not_replace_the_given_frequency():
+    x = np.arange(40) + 0.01 * noise(0, 40)
+    y = 2 * np.sin(0.5 * x) + 0.6 * np.sin(x) + 0.1 * noise(9, 40)
+    starts = [2, 0.5], [-2, 2 * np.pi - 0.5]
+    true, alias = (fl.fit(lambda x, a, w: a * np.sin(w * x), x, y, start, local=True) for start in starts)
+    assert true.warnings and true.chi2 != pytest.approx(alias.chi2, rel=1e-4)
+    assert not is_better(alias, true) and not is_better(true, alias)
+
+
+def test_a_width_that_passes_through_zero_late_keeps_its_sign():
+    y = [1.0435050436, 0.9847148537, 1.2153694973, 3.0399672838, 5.729989602, 3.3228816281, 1.2526405338]
+    fit = fl.fit(peak, np.arange(7.0), y, [1, 0, 0.3, 1])
+    assert fit.x["s"] == pytest.approx(0.801, rel=1e-3)

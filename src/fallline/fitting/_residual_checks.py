@@ -18,13 +18,25 @@ from scipy import special
 from ..core.losses import LOSSES
 from ..core.residuals import Residuals
 
-__all__ = ["Checks", "Judgment", "Series", "abscissas", "judge", "power_spectrum", "series_of", "window_sums"]
+__all__ = [
+    "Checks",
+    "Judgment",
+    "Series",
+    "abscissas",
+    "judge",
+    "order_along",
+    "power_spectrum",
+    "series_of",
+    "window_sums",
+]
 
 _EXACT = 1e-13  # fraction of the data's sum of squares below which residuals are rounding errors, also of float32
 _MIN_POINTS = 8  # fewer residuals show no pattern
 _NOISE_WINDOW = 21  # points over which the local noise is averaged: its variance is then known to about 40%
 _MIN_CORRELATION = 0.15  # below this, correlated residuals change the standard errors by less than a sixth
 _MAX_REDUCED_CHI2 = 1.5  # below this, the stated errors are right to about a fifth
+_MIN_LEVELS = 8  # of rounded data; a wrong model may stay within half a step of fewer
+_MAX_UNEXPLAINED = 0.01  # fraction of the variance that may be left in a smooth curve of a few residuals
 _MAX_INPUTS = 3  # along each of which the residuals are sorted
 _ADVICE = "the model misses a feature of the data or this is a local minimum, and the standard errors are too small"
 
@@ -55,13 +67,24 @@ def abscissas(inputs: PyTree, size: int, kept: np.ndarray | None = None) -> list
     return [column if kept is None else column[kept] for column in columns[:_MAX_INPUTS]]
 
 
+def order_along(x: np.ndarray, is_only_input: bool) -> np.ndarray:
+    """The indices that sort the last axis of an input.
+
+    Replicates, which have the same value of the only input, are shuffled: a table may list them by size or by run.
+    """
+    if not is_only_input or np.all(x[..., 1:] > x[..., :-1]):
+        return np.argsort(x, axis=-1, kind="stable")
+    shuffle = np.random.default_rng(0).permutation(x.shape[-1])
+    return shuffle[np.argsort(x[..., shuffle], axis=-1, kind="stable")]
+
+
 def series_of(residuals: np.ndarray, inputs: list[np.ndarray]) -> list[Series]:
     """The residuals of one fit along each input, or else in their own order; real and imaginary parts apart."""
     parts = [np.real(residuals), np.imag(residuals)] if np.iscomplexobj(residuals) else [residuals]
     counts = np.array([residuals.size])
     if not inputs:
         return [Series(part[None], None, counts) for part in parts]
-    orders = [np.argsort(x, kind="stable") for x in inputs]
+    orders = [order_along(x, len(inputs) == 1) for x in inputs]
     return [
         Series(part[None, order], x[order], counts) for x, order in zip(inputs, orders, strict=True) for part in parts
     ]
@@ -96,10 +119,22 @@ def power_spectrum(values: np.ndarray, x: np.ndarray | None, oversampling: int) 
     return transform.real**2 + transform.imag**2, 2 * np.pi * (count - 1) / (length * extent)
 
 
+def _are_few_and_smooth(values: np.ndarray, counts: np.ndarray) -> np.ndarray:
+    """Durbin and Watson's test for short rows, in which not even a parabola reaches a correlation of 0.8.
+
+    For white noise a quarter of their ratio has nearly a symmetric beta distribution, of variance (n − 2)/4(n² − 1).
+    """
+    values = values[:, :_NOISE_WINDOW]
+    steps = np.diff(values) * (np.arange(1, values.shape[1]) < counts[:, None])
+    ratio = np.sum(steps**2, axis=1) / (np.sum(values**2, axis=1) + 1e-300)
+    shape = ((counts**2 - 1) / np.maximum(counts - 2, 1) - 1) / 2
+    return (counts <= _NOISE_WINDOW) & (special.betainc(shape, shape, ratio / 4) < 5e-4)
+
+
 class _Pattern:
     """Tests of a `Series` for white noise, whose variance may change along it."""
 
-    def __init__(self, series: Series, min_variance: float):
+    def __init__(self, series: Series, min_variance: float, is_rough_fit: np.ndarray):
         self.series, counts = series, np.maximum(series.counts, 2)
         values = self._standardized(min_variance)
         # With the noise from differences, the mean product of neighbors is ρ/(1 − ρ): von Neumann's ratio.
@@ -116,9 +151,11 @@ class _Pattern:
         wave = wave - np.log(counts)
         spike = np.abs(values).max(axis=1)  # at most √21, for one point far off: a line as narrow as a channel
         self.is_correlated = self.correlation > np.clip(3.7 / np.sqrt(counts), _MIN_CORRELATION, 0.8)
+        is_smooth = is_rough_fit & _are_few_and_smooth(values, counts)
+        self.is_correlated |= is_smooth
         self.has_bump, self.has_wave = bump > 2.2, wave > 9
         is_slightly_correlated = self.correlation > np.clip(2.5 / np.sqrt(counts), _MIN_CORRELATION, 0.5)
-        self.is_suspect = is_slightly_correlated | (bump > 0.9) | (wave > 5.5) | (spike > 4.2)
+        self.is_suspect = is_smooth | is_slightly_correlated | (bump > 0.9) | (wave > 5.5) | (spike > 4.2)
         self.is_suspect &= counts >= _MIN_POINTS
         self.is_poor = self.is_suspect & (self.is_correlated | self.has_bump | self.has_wave)
 
@@ -161,12 +198,24 @@ class _Pattern:
         return f"the residuals oscillate with a period of {period:.4g}" + " points" * (x is None or x.ndim > 1)
 
 
+def _is_rounding(data: np.ndarray, mean_square: float) -> bool:
+    """Whether residuals are no larger than the rounding of the data, which without noise leaves a sawtooth."""
+    gaps = np.diff(np.unique(data))
+    if np.iscomplexobj(data) or len(gaps) + 1 < _MIN_LEVELS:
+        return False
+    # Without repeated values the smallest gap says little about the resolution, and only a decimal one is tried.
+    step = gaps.min() if len(gaps) + 1 < len(data) else 10 ** np.floor(np.log10(gaps.min()) + 1e-3)
+    is_on_grid = np.all(np.abs(gaps / step - np.round(gaps / step)) < 1e-2)
+    return bool(is_on_grid and mean_square < 1.5 * step**2 / 12)  # step²/12 is the variance of rounding
+
+
 @dataclasses.dataclass
 class Checks:
     """The tests of several fits, with an entry for each.
 
     `squares`, `constant` and `size` are sums of squared residuals: of the model, of the best constant, and of 0.
-    `chi2` is given where the errors are absolute. `min_variance` is a known lower bound on the noise.
+    `chi2` is given where the errors are absolute. `min_variance` is a known lower bound on the noise. `data` has a
+    row of weighted data for each fit, in which rounding may show.
     """
 
     series: list[Series]
@@ -177,9 +226,11 @@ class Checks:
     parameters: int
     chi2: np.ndarray | None = None
     min_variance: float = 0.0
+    data: np.ndarray | None = None
 
     def __post_init__(self) -> None:
-        self._patterns = [_Pattern(series, self.min_variance) for series in self.series if series.values.shape[1] > 2]
+        is_rough = self.squares > _MAX_UNEXPLAINED * self.constant
+        self._patterns = [_Pattern(one, self.min_variance, is_rough) for one in self.series if one.values.shape[1] > 2]
         self._freedom = freedom = np.maximum(self.points - self.parameters, 1)
         is_constant = self.constant < 1e-28 * self.size
         has_residuals = self.squares > _EXACT * np.where(is_constant, self.size, self.constant) + 1e-28 * self.size
@@ -194,6 +245,9 @@ class Checks:
             self._is_too_large = (probability < 1e-4) & (self.chi2 > _MAX_REDUCED_CHI2 * freedom)
             is_suspect |= probability < 3e-3
         self._has_pattern = has_residuals & np.any([pattern.is_poor for pattern in self._patterns], axis=0)
+        if self.data is not None:
+            for row in np.flatnonzero(self._has_pattern):
+                self._has_pattern[row] = not _is_rounding(self.data[row], self.squares[row] / self.points[row])
         is_suspect |= np.any([pattern.is_suspect for pattern in self._patterns], axis=0)
         self.is_poor = self._is_worse | self._is_too_large | self._has_pattern
         self.is_suspect = self.is_poor | (is_suspect & has_residuals)
@@ -261,7 +315,8 @@ def judge(
         squares, trivial, size, points = np.array([*sums, misfit.size * (1 + np.iscomplexobj(misfit))])[:, None]
         known = np.array([chi2]) if is_absolute else None
         series = series_of(misfit, inputs)
-        return Checks(series, squares, trivial, size, points, parameters, known, float(is_counts)).judgment(0)
+        checks = Checks(series, squares, trivial, size, points, parameters, known, float(is_counts), data[None])
+        return checks.judgment(0)
 
 
 def _under_loss(problem: Residuals, residuals: np.ndarray) -> np.ndarray:

@@ -17,7 +17,7 @@ from ..core.errors import InputError
 from ..core.losses import deviance_residuals
 from ..core.progress import Bar, interruptible
 from ..core.result import Quality, Result
-from ._residual_checks import Checks, Series
+from ._residual_checks import Checks, Series, order_along
 from ._search.symmetry import plainest
 from .data_sets import DataSet
 from .result import Fit, pickled_by_value
@@ -361,16 +361,15 @@ def _checked(
         return
     problem, length = batch.problem, block.y.shape[1]
     is_counts, free = problem.loss == "poisson", int(np.count_nonzero(batch.task.lower < batch.task.upper))
-    inputs: list[np.ndarray] = [x for x in jax.tree.leaves(block.x) if np.shape(x)[-1:] == (length,)][:1] or [
-        np.arange(length)
-    ]
+    inputs: list[np.ndarray] = [x for x in jax.tree.leaves(block.x) if np.shape(x)[-1:] == (length,)]
+    inputs = inputs or [np.arange(length)]
     residuals = batch.residuals(block, rows, ends.values[rows])
     for first in range(0, len(rows), step := max(_CHECKED_POINTS // length, 1)):
         some, values = rows[first : first + step], residuals[first : first + step]
         x = inputs[0][some] if inputs[0].ndim == 2 else inputs[0]
         if block.weights is not None:  # missing points go to the end
             x = np.where(np.broadcast_to(block.weights, block.y.shape)[some], x, np.inf)
-        order = np.argsort(x, axis=-1, kind="stable")
+        order = order_along(x, len(inputs) == 1)
         values = np.take(values, order, axis=1) if x.ndim == 1 else np.take_along_axis(values, order, axis=1)
         series = Series(values, np.take_along_axis(x, order, axis=-1), points[some])
         y, chi2, constant = block.y[some], ends.chi2[some], trivial[some]
@@ -378,9 +377,10 @@ def _checked(
             weights = 1.0 if block.weights is None else np.broadcast_to(block.weights, block.y.shape)[some]
             means = np.sum(y * weights, axis=1, keepdims=True) / points[some, None]
             constant = np.sum(weights * deviance_residuals(means, y, np) ** 2, axis=1)
-        size = np.sum((y / (1.0 if block.sigma is None else np.broadcast_to(block.sigma, block.y.shape)[some])) ** 2, 1)
+        data = y / (1.0 if block.sigma is None else np.broadcast_to(block.sigma, block.y.shape)[some])
+        size = np.sum(data**2, axis=1)
         known = chi2 if is_counts or problem.absolute_sigma else None
-        yield some, Checks([series], chi2, constant, size, points[some], free, known, float(is_counts))
+        yield some, Checks([series], chi2, constant, size, points[some], free, known, float(is_counts), data)
 
 
 def _block(data: DataSet, exists: np.ndarray | None) -> tuple[Block, np.ndarray]:

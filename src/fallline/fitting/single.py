@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from .._engine.certificate.examine import is_factorized_minimum
-from .._engine.loop import RunOptions
+from .._engine.loop import Run, RunOptions
 from .._engine.problem.problem import HostProblem
 from .._engine.problem.specification import ProblemSpec
 from .._engine.solver import DEFAULT_STEPS, LOWER, DefaultSolver, Solved
@@ -178,17 +178,27 @@ def _from_start(task: Task, curve: Curve, start: np.ndarray, options: RunOptions
     function, bounds = solver.problem.objective.function, (solver.problem.lower, solver.problem.upper)
     run = solver.run(start / units, min(task.steps, _ROUGH_STEPS))
     has_converged = run.status.ending is Ending.CONVERGED
-    if has_converged and not task.constraints:  # a width may have passed through 0
-        turned = plainest(function.probe, run.x, start, *bounds)
-        run = run if turned is run.x else solver.run(turned, task.steps - run.steps, run)
+
+    def with_plain_signs(end: Run) -> Run:
+        if end.status.ending is not Ending.CONVERGED or task.constraints:
+            return end
+        turned = plainest(function.probe, end.x, start, *bounds)  # a width may have passed through 0
+        return end if turned is end.x else solver.run(turned, task.steps - end.steps, end)
+
+    def finished(end: Run) -> Fit:
+        solved = solver.finish(end)
+        turned = solved.run if solved.run is end else with_plain_signs(solved.run)
+        return result(solved if turned is solved.run else solver.finish(turned))
+
+    run = with_plain_signs(run)
     if task.is_local or run.status.ending is Ending.INTERRUPTED or run.steps >= task.steps:
-        return result(solver.finish(run))
+        return finished(run)
 
     # A suspect end is certified only if it stands, since a flat one takes longer to certify than the search takes.
     given, free = None, int(np.count_nonzero(task.lower < task.upper))
     is_plausible = has_converged and not curve.judgment(run.x * units, free, function.values(run.x)).is_suspect
     if is_plausible or _is_convex(curve):
-        given = result(solver.finish(run))
+        given = finished(run)
         if not _is_suspect(given):
             return given
     hint = run.x * units if np.isfinite(run.value) else None
@@ -197,7 +207,7 @@ def _from_start(task: Task, curve: Curve, start: np.ndarray, options: RunOptions
         margin = _gain_by_chance(found) if has_converged else -LOWER * found.value
         if not found.value + margin >= run.value:  # NaN too
             return found
-    given = given or result(solver.finish(run))
+    given = given or finished(run)
     return found if found and is_better(found, given) else given
 
 
@@ -223,14 +233,16 @@ def is_better(found: Fit, given: Fit) -> bool:
     """Whether the result of a search replaces the fit from the user's start.
 
     A fit without a fault stays unless the gain is more than a search finds in noise: the start may be the known
-    position of a line that is too weak to be seen.
+    position of a line that is too weak to be seen. So does a poor fit if the other is poor too, as an alias of its
+    frequency is.
     """
     if found.status.ending is Ending.INFEASIBLE:
         return False
     before = np.inf if given.status.ending is Ending.INFEASIBLE else np.nan_to_num(given.value, nan=np.inf)
     if not given.success:
         return bool(found.value < before * (1 + LOWER if found.success else 1 - LOWER))
-    has_fault = bool(given.solution.warnings) or any(judgment.warnings for judgment in given.judgments)
+    was_poor, is_poor = (any(judgment.warnings for judgment in fit.judgments) for fit in (given, found))
+    has_fault = bool(given.solution.warnings) or (was_poor and not is_poor)
     return bool(found.value < before * (1 - LOWER) - (0 if has_fault else _gain_by_chance(found)))
 
 

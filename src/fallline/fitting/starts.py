@@ -140,7 +140,7 @@ class _Search:
             self.ends += [pursuit.improved(pursuit.completed(self.base, pursuit.terms), max_work)]
         if pursuit is None or len(self.nonlinear) <= _MAX_JOINT or not all(term.linear for term in pursuit.terms):
             groups = self.groups if pursuit is None or self._is_suspect() else self.groups // 2
-            self._refine(self._explored(groups, 0.0 if self.draws.has_units else 0.05))
+            self._refine_as_needed(self._explored(groups, 0.0 if self.draws.has_units else 0.05))
         # With few parameters, a fit that stays poor is nearly always the fault of the model.
         patience, least, last_gain = max(len(self.unknown) - 1, 1), self._best().value, -1
         for attempt in range(_MAX_ATTEMPTS):
@@ -159,7 +159,7 @@ class _Search:
             elif attempt in (1, 7):
                 self._refine(self._searched_box())
             else:
-                self._refine(self._explored(self.groups, 0.3))
+                self._refine_as_needed(self._explored(self.groups, 0.3))
         if pursuit is not None:
             if self._best().value < min(end.value for end in pursuit.ends) * (1 - GAIN):
                 self.ends += [pursuit.improved(self._best(), max_work)]
@@ -193,6 +193,19 @@ class _Search:
         best, problem = self._best(), self.whole.curves.problem
         predicted = trial_call(problem.predicted, best.point, problem.inputs) if np.isfinite(best.value) else None
         return predicted is None or judge(self.problem, len(self.free), predicted).is_suspect
+
+    def _refine_as_needed(self, points: np.ndarray) -> None:
+        """Refine all points; for a model with an adaptive solver, the best first and only while the fit is suspect.
+
+        Runs from poor points drift to stiff rates, where each call takes as long as the limit allows.
+        """
+        if self.whole.curves.effort.limit is None:
+            self._refine(points)
+            return
+        for point in points[np.argsort(self.sample.best(points)[1], kind="stable")]:
+            self._refine(point[None])
+            if not self._is_suspect():
+                break
 
     def _refine(self, points: np.ndarray) -> None:
         """Add the ends of local runs from these points."""
