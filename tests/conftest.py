@@ -77,6 +77,13 @@ def child_environment():
     }
 
 
+@pytest.fixture(autouse=True)
+def _precision_is_restored():
+    """The command and some examples switch the precision of the whole process."""
+    yield
+    jax.config.update("jax_enable_x64", False)
+
+
 @pytest.fixture
 def x64():
     """64-bit mode for one test."""

@@ -5,7 +5,6 @@ import inspect
 import math
 import re
 
-import jax
 import pytest
 
 import fallline
@@ -56,11 +55,8 @@ def test_every_method_has_an_example():
 def test_an_example_prints_what_it_shows(name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     test = doctest.DocTestParser().get_doctest(EXAMPLES[name], {"__name__": "__main__"}, name, None, 0)
-    report, has_float64 = [], jax.config.jax_enable_x64
-    try:
-        outcome = doctest.DocTestRunner(NumberChecker(), verbose=False).run(test, out=report.append)
-    finally:
-        jax.config.update("jax_enable_x64", has_float64)
+    report = []
+    outcome = doctest.DocTestRunner(NumberChecker(), verbose=False).run(test, out=report.append)
     assert outcome.attempted and not outcome.failed, "".join(report)
 
 

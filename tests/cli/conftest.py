@@ -3,7 +3,6 @@
 import json
 from typing import Any, NamedTuple
 
-import jax
 import pytest
 
 from fallline.cli import main
@@ -21,11 +20,9 @@ class Result(NamedTuple):
 
 @pytest.fixture(autouse=True)
 def folder(tmp_path, monkeypatch):
-    """A folder of the test's own to work in, and the precision put back that a command switches."""
+    """A folder of the test's own to work in."""
     monkeypatch.chdir(tmp_path)
-    before = jax.config.read("jax_enable_x64")
-    yield tmp_path
-    jax.config.update("jax_enable_x64", before)
+    return tmp_path
 
 
 @pytest.fixture

@@ -111,12 +111,11 @@ def test_a_saved_solution_opens_whole(release):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:checkpoint. continuing")
 @pytest.mark.parametrize("release", RELEASES)
-def test_the_command_line_certifies_and_resumes_a_run(release, tmp_path, monkeypatch, capsys, request):
+def test_the_command_line_certifies_and_resumes_a_run(release, tmp_path, monkeypatch, capsys):
     folder = copy(release, "command", tmp_path).resolve()
     for file in folder.rglob("*.json"):
         file.write_text(file.read_text().replace(stored_runs.FOLDER, str(folder)))
     monkeypatch.chdir(folder)
-    request.addfinalizer(lambda: jax.config.update("jax_enable_x64", False))
     assert main(["certify", "report", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["verdict"] == "not stationary"
     assert main(["resume", "kept", "--steps", "20", "--quiet"]) == 5
