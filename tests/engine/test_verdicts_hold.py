@@ -212,14 +212,17 @@ def test_a_penalty_is_not_certified_after_a_start_where_the_function_really_fail
 
     assert fl.minimize(loss, [-1.0]).x[0] == pytest.approx(math.e, abs=1e-3)
 
-    def without_an_error(p):
-        is_valid = not isinstance(p, jax.core.Tracer) and p[0] > 0
-        misfit = (math.log(p[0]) - 1) ** 2 if is_valid else 100.0
+    def with_a_type_check(p):  # its error does not show that a tracer caused it
+        try:
+            assert isinstance(p, np.ndarray)
+            misfit = (math.log(p[0]) - 1) ** 2
+        except Exception:
+            misfit = 100.0
         return misfit + 1e-6 * (p[0] - 1) ** 2
 
-    first = fl.minimize(without_an_error, [-1.0])
+    first = fl.minimize(with_a_type_check, [-1.0])
     assert not first.success and "start again" in first.certificate.reason
-    assert fl.minimize(without_an_error, first.x64).x[0] == pytest.approx(math.e, abs=1e-3)
+    assert fl.minimize(with_a_type_check, first.x64).x[0] == pytest.approx(math.e, abs=1e-3)
 
 
 def test_a_named_solver_refuses_a_penalty_from_a_method_of_an_object():
