@@ -134,10 +134,11 @@ def test_last_iterate_with_the_kind_first():
         update = fl.descent.last_iterate("linear", eta=0.8, steps=4)
         solver = fl.optimizer(fl.descent.last_iterate, kind="linear", eta=0.8, steps=4)
         injected = optax.inject_hyperparams(fl.descent.last_iterate, static_args=("steps", "moment", "smoothness"))
-        injected = injected(kind="linear", eta=0.8, steps=4)
+        by_keyword = injected(kind="linear", eta=0.8, steps=4)
+        by_position = injected("linear", 0.8, 4), injected("linear", eta=0.8, steps=4)
     x = jnp.ones(1)
     np.testing.assert_allclose(schedule(0), 0.3, rtol=1e-6)  # η / √T
-    for transformation in (update, solver.transformation(), injected):
+    for transformation in (update, solver.transformation(), by_keyword, *by_position):
         np.testing.assert_allclose(transformation.update(x, transformation.init(x), x)[0], -0.4, rtol=1e-6)
 
 

@@ -35,6 +35,7 @@ def call_form(adapter: Function) -> Decorator:
         def wrapper(*args: Any, **kwargs: Any) -> Any:
             return adapter(function, *args, **kwargs)
 
+        vars(wrapper)["_adapter"] = adapter  # for `renamed_hyperparameters`
         if not is_class:
             return wrapper
         cast(Any, target).__init__ = wrapper
@@ -68,6 +69,7 @@ def renamed_hyperparameters(**renames: str) -> Decorator:
 
     Released programs call `optax.inject_hyperparams(sgld, static_args=("seed",))(0.1, 1.0, seed=3)`. Optax checks both
     uses of the old name against the signature before it calls the factory, so the signature has to know it.
+    Optax also binds the positional arguments itself, so `bind` applies the call form of the decorator below this one.
     """
 
     def decorate(target: Any, /) -> Any:
@@ -82,7 +84,10 @@ def renamed_hyperparameters(**renames: str) -> Decorator:
                 return MappingProxyType({**current, **{old: current[new] for old, new in renames.items()}})
 
             def bind(self, /, *args: Any, **kwargs: Any) -> inspect.BoundArguments:
-                return super().bind(*args, **_translate(target.__name__, renames, kwargs))
+                bind = functools.wraps(target)(functools.partial(super().bind))  # warnings name the factory
+                if adapter := vars(target).get("_adapter"):
+                    bind = functools.partial(adapter, bind)
+                return bind(*args, **_translate(target.__name__, renames, kwargs))
 
         wrapper = renamed_keywords(**renames)(target)
         vars(wrapper)["__signature__"] = Signature.from_callable(target)
