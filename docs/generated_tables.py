@@ -101,7 +101,8 @@ def benchmark(name):
         for heading, row in rows.items():
             yield f"| {' | '.join(map(cell, [heading, *(row.get(column, '') for column in columns)]))} |\n"
     machine = found["hardware"]
-    yield f"\nMeasured by `{found['command']}` on {machine['cores']} cores ({machine['processor']}).\n"
+    cores = "1 core" if machine["cores"] == 1 else f"{machine['cores']} cores"
+    yield f"\nMeasured by `{found['command']}` on {cores} ({machine['processor']}).\n"
 
 
 def merged(tables):
