@@ -52,6 +52,16 @@ def test_plateaus():
     assert fs.minimize(lambda x: 1.0, [0.0, 0.0], constraints={"type": "eq", "fun": lambda x: x.sum() - 1}).success
 
 
+def test_a_peak_that_widens_without_bound_is_no_minimum():
+    t = np.linspace(0, 5, 60)
+    peak = np.exp(-((t - 2) ** 2))
+    lost = fl.minimize(lambda p: jnp.sum((jnp.exp(-((t - p[0]) ** 2) / p[1] ** 2) - peak) ** 2), [300.0, 0.5])
+    assert not lost.success and "grow without bound" in lost.certificate.reason
+
+    ratio = fl.minimize(lambda p: 1 + (p[0] / p[1] - 2) ** 2, [3e12, 1e12])
+    assert ratio.success and ratio.value == pytest.approx(1)
+
+
 def test_free_energy_with_a_rare_state():
     """The minimum of p·log p + p·E on the simplex is -logsumexp(-E), also where one share is 1e-11."""
     energies, whole = np.array([0, 2, 25.0]), {"type": "eq", "fun": lambda p: p.sum() - 1}

@@ -15,6 +15,9 @@ __all__ = ["off_plateau"]
 _NEAR = 1e-3  # relative distance over which a plateau is level; a minimum as flat as x⁴ + 1 is not
 _DISTANCES = (0.1, 0.3, 1.0, 3.0, 10.0, 30.0)  # of the search for its edge, relative to each variable's size
 _DIRECTIONS = 8  # random ones, each searched both ways
+_FAR = 1e3  # size from which a variable may have run off along an asymptote, as the width of a peak beside the data
+_GAIN = 1e-3  # relative decrease that shows the asymptote; it is far above the tolerance of a certificate
+_LEVEL_DECADES = 6  # over which the value hardly depends on variables that have run off; a real scale shows sooner
 
 
 def off_plateau(problem: HostProblem, x: np.ndarray, first_value: float, certificate: Certificate) -> Certificate:
@@ -32,7 +35,7 @@ def off_plateau(problem: HostProblem, x: np.ndarray, first_value: float, certifi
         return problem.objective.value(point) - value
 
     if not all(abs(change(problem.inside(x + _NEAR * v))) <= level for v in directions):
-        return certificate
+        return _off_asymptote(problem, x, value, certificate)
     far = [x / 2, x / 10, 0 * x, *(x + distance * v for distance in _DISTANCES for v in directions)]
     points = [problem.inside(point) for point in far]
     changes = np.nan_to_num([change(point) for point in points], nan=np.inf)
@@ -44,6 +47,32 @@ def off_plateau(problem: HostProblem, x: np.ndarray, first_value: float, certifi
     found = dataclasses.replace(certificate, verdict=Verdict.INCONCLUSIVE, reason=reason)
     if not has_lower:
         return found
-    step = float(np.linalg.norm(points[lowest] - x))
-    direction = problem.tree((points[lowest] - x) / step)
-    return dataclasses.replace(found, direction=direction, step=step, decrease=-float(changes[lowest]))
+    return _with_way_down(found, problem, points[lowest] - x, -float(changes[lowest]))
+
+
+def _off_asymptote(problem: HostProblem, x: np.ndarray, value: float, certificate: Certificate) -> Certificate:
+    """The certificate of a flat end, made inconclusive if its large variables have run off along an asymptote.
+
+    They are shrunk together. On an asymptote the value then falls, or it rises slightly for many decades. At a minimum
+    it rises at once, or it stays constant: everywhere if only ratios matter, or up to the edge of a hinge.
+    """
+    is_far = np.abs(x) > _FAR
+    if problem.constraints is not None or not is_far.any():
+        return certificate
+    decades = int(np.log10(np.max(np.abs(x))))
+    factors = np.logspace(-1, -decades, min(decades, 20))  # one call for each decade, up to a limit
+    points = [problem.inside(np.where(is_far, factor * x, x)) for factor in factors]
+    changes = np.nan_to_num([problem.objective.value(point) - value for point in points], nan=np.inf)
+    lowest = int(np.argmin(changes))
+    reason = "the objective levels off as variables grow without bound: start elsewhere, or bound them"
+    found = dataclasses.replace(certificate, verdict=Verdict.INCONCLUSIVE, reason=reason)
+    if changes[lowest] < -_GAIN * abs(value):
+        return _with_way_down(found, problem, points[lowest] - x, -float(changes[lowest]))
+    rises_slightly = (changes > 1e3 * problem.rounding * abs(value)) & (changes < _GAIN * abs(value))
+    return found if np.count_nonzero(rises_slightly) >= _LEVEL_DECADES else certificate
+
+
+def _with_way_down(certificate: Certificate, problem: HostProblem, move: np.ndarray, decrease: float) -> Certificate:
+    """The certificate with the move to a lower point."""
+    step = float(np.linalg.norm(move))
+    return dataclasses.replace(certificate, direction=problem.tree(move / step), step=step, decrease=decrease)
