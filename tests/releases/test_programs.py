@@ -49,6 +49,8 @@ def test_old_module_paths():
         assert escape is fl.escape
         assert lie_groups.Kronecker.__module__ == "fallline.descent.lie_groups"
         assert fl.parts.codecs.TopK is fl.distributed.TopK
+    with deprecated("TrustRegionState"):
+        assert issubclass(pickle.loads(b"cfallline.solvers.trust_region\nTrustRegionState\n."), fl.State)
 
 
 def test_an_old_module_path_does_not_replace_the_function_of_its_name():
@@ -64,6 +66,8 @@ def test_an_old_module_path_does_not_replace_the_function_of_its_name():
 def test_a_pickle_with_an_old_module_path():
     with deprecated("use fallline.distributed.codecs"):
         assert pickle.loads(b"cfallline.parts.codecs\nTopK\n.") is fl.distributed.TopK
+    with deprecated("TrustRegionState"):
+        assert issubclass(pickle.loads(b"cfallline.solvers.trust_region\nTrustRegionState\n."), fl.State)
 
 
 def test_patching_through_an_old_path():
@@ -77,6 +81,8 @@ def test_patching_through_an_old_path():
     del old.TopK
     assert patched is None
     assert codecs.TopK is fl.distributed.TopK
+    with deprecated("TrustRegionState"):
+        assert issubclass(pickle.loads(b"cfallline.solvers.trust_region\nTrustRegionState\n."), fl.State)
 
 
 @pytest.mark.slow

@@ -15,6 +15,7 @@ NAMES: dict[str, str] = {
     "solvers.barrier_problem:Slacked": "_engine.constrained.slack_problem:SlackProblem",
     "solvers.host_loop:Watch": "_engine.loop:IterationMonitor",
     "solvers.preparation:Statement": "_engine.problem.specification:ProblemSpec",
+    "solvers.trust_region:TrustRegionState": "_engine.trust_region.compiled:TrustRegionState",
     "clustering.simple_binary_classification:Level": "clustering.sign_patterns:Level",
     "clustering.simple_binary_classification:count": "clustering.sign_patterns:count",
     "clustering.simple_binary_classification:membership": "clustering.sign_patterns:membership",

@@ -29,6 +29,7 @@ bounded.
 
 from __future__ import annotations
 
+from .._deprecated import serve_old_names
 from .._engine.trust_region.compiled import TrustRegion
 
 __all__ = ["TrustRegion", "trust_region"]
@@ -52,3 +53,6 @@ def trust_region() -> TrustRegion:
     ```
     """
     return TrustRegion()
+
+
+serve_old_names(__name__)
