@@ -35,7 +35,7 @@ def python(*args: str) -> subprocess.CompletedProcess[str]:
 
 README_SAYS = (
     "activation before the loss",
-    "loss 0.74, and then 0.00",
+    "loss 1.48, and then 0.00",
     "strict saddle",
     "global minimum",
     "72.5  ± 1.7",
