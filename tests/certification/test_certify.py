@@ -450,9 +450,10 @@ def test_a_hessian_that_is_exactly_zero_is_no_kink(power):
 
 
 def test_a_wrong_hessian_is_noticed():
-    # At z = 0 JAX gives abs(z)**2 a Hessian of zeros or of NaN, by its version, where it is 2I.
+    # At z = 0 the Hessian of abs(z)**2 is 2I. By its version JAX gives zeros, or NaN, which differences replace.
+    is_nan = jnp.isnan(jax.hessian(lambda x: jnp.abs(x + 0j) ** 2)(0.0))
     c = fl.certify(lambda z: 1 - jnp.sum(jnp.abs(z) ** 2) + jnp.sum(jnp.abs(z) ** 4), np.zeros(2, complex))
-    assert c.verdict is Verdict.INCONCLUSIVE
+    assert c.verdict is (Verdict.STRICT_SADDLE if is_nan else Verdict.INCONCLUSIVE)
 
     def without_curvature(x):
         """1 − x² + x⁴ with its gradient; the Hessian lacks the term of x²."""

@@ -235,6 +235,7 @@ PROGRAMS = {
     "flags": lambda x: [jnp.any(x > 0.5) * x, jnp.all(x > -0.9) * x, jnp.mean(x > 0), jnp.clip(x, -0.2, 0.3)],
     "networks": lambda x: [f(x) for f in (jax.nn.relu, jax.nn.gelu, jax.nn.elu, jax.nn.softmax, jax.nn.logsumexp)],
     "statistics": lambda x: [jnp.std(x), jnp.linalg.norm(x), jnp.hypot(x[0], x[1]), jnp.polyval(x, MATRIX[0])],
+    "binary logarithm": lambda x: jnp.log2(1 + x**2),
     "constants": lambda x: jnp.linalg.cholesky(MATRIX @ MATRIX.T + np.eye(3)) @ x[:3] + jnp.sort(MATRIX[:, 0]),
 }
 

@@ -98,6 +98,9 @@ class _Translator:
             **{name: getattr(graph, name) for name in names("add sub mul div neg max min")},
             "add_any": graph.add,
             "one_minus_square": lambda a: graph.sub(graph.constant(1.0), graph.power(a, 2.0)),
+            **dict.fromkeys(("fma", "fmuladd"), self._multiply_add),
+            "polynomial": self._polynomial,
+            "log2": lambda a: graph.div(graph.apply("log", a), graph.apply("log", graph.constant(2.0))),
             "clamp": lambda least, a, most: graph.min(graph.max(a, least), most),
             "rem": lambda a, b: graph.sub(a, graph.mul(b, graph.apply("trunc", graph.div(a, b)))),
             "gt": lambda a, b: graph.apply("lt", b, a),
@@ -121,7 +124,8 @@ class _Translator:
 
     def run(self, program: jex.ClosedJaxpr | jex.Jaxpr, inputs: Sequence[_Value]) -> list[_Value]:
         """The results of a program."""
-        jaxpr, consts = (program, []) if isinstance(program, jex.Jaxpr) else (program.jaxpr, program.consts)
+        # Newer versions of JAX have one class for both, so only this order of the test finds the constants.
+        jaxpr, consts = (program.jaxpr, program.consts) if isinstance(program, jex.ClosedJaxpr) else (program, [])
         values: dict[jex.Var, _Value] = dict(zip((*jaxpr.constvars, *jaxpr.invars), (*consts, *inputs), strict=True))
 
         def read(atom: Atom) -> _Value:
@@ -227,6 +231,13 @@ class _Translator:
             threshold = self.graph.constant(number - 0.5)  # at the integer itself, rounding would leave it undecided
             chosen = self.graph.select(self.graph.apply("le", threshold, which), chosen, case)
         return chosen
+
+    def _multiply_add(self, a: int, b: int, c: int) -> int:
+        return self.graph.add(self.graph.mul(a, b), c)
+
+    def _polynomial(self, x: int, *coefficients: int) -> int:
+        """Horner's rule, for coefficients from the constant term up."""
+        return functools.reduce(lambda total, c: self._multiply_add(total, x, c), reversed(coefficients))
 
     def _pow(self, bases: np.ndarray, exponents: np.ndarray) -> np.ndarray:
         is_few = len(np.unique(exponents)) <= _MAX_EXPONENTS
