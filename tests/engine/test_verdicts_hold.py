@@ -73,7 +73,9 @@ def test_an_inertia_without_pivoting_is_right_or_known_to_be_inexact():
 def test_tiny_curvature_along_sparse_constraints_keeps_its_sign(least):
     for seed in range(3):
         blocks = [constrained_quadratic(seed + 3 * i, least if i == 0 else 1.0) for i in range(26)]
-        hessian, rows = (sparse.block_diag([*map(sparse.coo_array, parts)], "csr") for parts in zip(*blocks, strict=True))
+        hessian, rows = (
+            sparse.block_diag([*map(sparse.coo_array, parts)], "csr") for parts in zip(*blocks, strict=True)
+        )
         found = fl.compat.scipy.minimize(
             lambda x, hessian=hessian: 1 + x @ hessian @ x / 2,
             np.zeros(hessian.shape[0]),
