@@ -199,3 +199,16 @@ def test_a_function_may_fill_the_same_array_at_each_call():
 def test_a_run_along_a_jump_ends_soon_without_success():
     found = fs.minimize(lambda x: 1e10 if x[0] < 1 else x @ x, [3, 3])
     assert not found.success and found.nit < 1000
+
+
+def test_curve_fit_never_repeats_the_last_call_of_the_model():
+    x, points = np.linspace(0, 3, 101), []
+    y = 2 * x + 1 + np.random.default_rng(0).normal(0, 0.5, 101)
+
+    def line(x, *p):
+        assert not points or not np.all(points[-1] == p)
+        points.append(p)
+        return x * p[0] + p[1]
+
+    found, _ = fs.curve_fit(line, x, y, [1.0, 5.0], jac=lambda x, *p: np.array([x, np.ones_like(x)]).T)
+    np.testing.assert_allclose(found, np.polyfit(x, y, 1))

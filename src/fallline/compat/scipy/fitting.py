@@ -255,7 +255,7 @@ def curve_fit(
             raise RuntimeError(f"Optimal parameters not found: {result.message}")
         covariance = _covariance(problem, solved, count, absolute_sigma)
         data = x, y, sigma, absolute_sigma and sigma is not None
-        doubts = _doubts(f, result.x, data, given["loss"], given["f_scale"]) if result.success else ()
+        doubts = _doubts(f, len(start), result.fun, data, given["loss"], given["f_scale"]) if result.success else ()
     for doubt in doubts:
         warnings.warn(f"Poor fit: {doubt}. fallline.fit searches for a better start", OptimizeWarning, stacklevel=2)
     if not result.success:
@@ -273,15 +273,20 @@ def curve_fit(
 
 
 def _doubts(
-    f: Callable[..., Any], p: np.ndarray, data: tuple[Any, Any, Any, bool], loss: object, scale: float
+    f: Callable[..., Any],
+    parameters: int,
+    residuals: np.ndarray,
+    data: tuple[Any, Any, Any, bool],
+    loss: object,
+    scale: float,
 ) -> tuple[str, ...]:
-    """The warnings of `fallline.fit` on the residuals at `p`. `data` are x, y, sigma and whether this is absolute."""
+    """The warnings of `fallline.fit` on weighted residuals. `data` are x, y, sigma and whether this is absolute."""
     x, y, sigma, is_absolute = data
     inputs = x if isinstance(x, np.ndarray) or hasattr(x, "dtype") else np.arange(y.size)
     options = {"absolute_sigma": bool(is_absolute), "loss": loss if isinstance(loss, str) else "cauchy"}
     with contextlib.suppress(ValueError):  # SciPy also takes data that `Residuals` refuses, such as a negative sigma
         problem = Residuals(f, inputs, y.ravel(), sigma, loss_scale=scale, **options)  # pyright: ignore[reportArgumentType]
-        return judge(problem, len(p), np.broadcast_to(f(x, *p), y.shape).ravel()).warnings
+        return judge(problem, parameters, None, residuals).warnings
     return ()
 
 
