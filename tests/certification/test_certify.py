@@ -612,3 +612,11 @@ def test_random_start_needs_a_key():
 def test_inside_jit_is_refused():
     with pytest.raises(fl.InputError, match="outside jit"):
         jax.jit(lambda x: fl.certify(lambda y: y @ y, x).value)(jnp.zeros(2))
+
+
+def test_the_escape_from_a_point_in_64_bits_needs_no_64_bit_mode(x32):
+    def loss(x):
+        return (x[0] ** 2 - 1) ** 2 + x[1] ** 2
+
+    saddle = fl.certify(loss, [0.0, 0.0])
+    assert loss(fl.escape(saddle)) == pytest.approx(saddle.value - saddle.decrease, abs=1e-6)

@@ -200,7 +200,8 @@ def escape(certificate: Certificate) -> PyTree:
         directions: Any = certificate.direction
         return copy_with(module, {name: as_array(own[name]) + step * np.asarray(v) for name, v in directions.items()})
     point, rebuild = inputs.split(certificate.x)
-    flat, v = trees.flatten(point), trees.flatten(certificate.direction)
+    direction = jax.tree.map(jax.numpy.asarray, certificate.direction)  # in JAX's precision, as the point is
+    flat, v = trees.flatten(point), trees.flatten(direction)
     return rebuild(trees.unflatten(flat + certificate.step * v, point))
 
 
