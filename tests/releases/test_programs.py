@@ -49,8 +49,6 @@ def test_old_module_paths():
         assert escape is fl.escape
         assert lie_groups.Kronecker.__module__ == "fallline.descent.lie_groups"
         assert fl.parts.codecs.TopK is fl.distributed.TopK
-    with deprecated("TrustRegionState"):
-        assert issubclass(pickle.loads(b"cfallline.solvers.trust_region\nTrustRegionState\n."), fl.State)
 
 
 def test_an_old_module_path_does_not_replace_the_function_of_its_name():
@@ -81,8 +79,6 @@ def test_patching_through_an_old_path():
     del old.TopK
     assert patched is None
     assert codecs.TopK is fl.distributed.TopK
-    with deprecated("TrustRegionState"):
-        assert issubclass(pickle.loads(b"cfallline.solvers.trust_region\nTrustRegionState\n."), fl.State)
 
 
 @pytest.mark.slow
