@@ -18,6 +18,8 @@ _DIRECTIONS = 8  # random ones, each searched both ways
 _FAR = 1e3  # size from which a variable may have run off along an asymptote, as the width of a peak beside the data
 _GAIN = 1e-3  # relative decrease that shows the asymptote; it is far above the tolerance of a certificate
 _LEVEL_DECADES = 6  # over which the value hardly depends on variables that have run off; a real scale shows sooner
+_MAX_PROBES = 20  # one call for each decade; variables beyond 1e20 get wider steps
+_NOISE = 1e3  # rounding errors of the value that a long sum may collect; a smaller rise counts as none
 
 
 def off_plateau(problem: HostProblem, x: np.ndarray, first_value: float, certificate: Certificate) -> Certificate:
@@ -60,7 +62,7 @@ def _off_asymptote(problem: HostProblem, x: np.ndarray, value: float, certificat
     if problem.constraints is not None or not is_far.any():
         return certificate
     decades = int(np.log10(np.max(np.abs(x))))
-    factors = np.logspace(-1, -decades, min(decades, 20))  # one call for each decade, up to a limit
+    factors = np.logspace(-1, -decades, min(decades, _MAX_PROBES))
     points = [problem.inside(np.where(is_far, factor * x, x)) for factor in factors]
     changes = np.nan_to_num([problem.objective.value(point) - value for point in points], nan=np.inf)
     lowest = int(np.argmin(changes))
@@ -68,7 +70,7 @@ def _off_asymptote(problem: HostProblem, x: np.ndarray, value: float, certificat
     found = dataclasses.replace(certificate, verdict=Verdict.INCONCLUSIVE, reason=reason)
     if changes[lowest] < -_GAIN * abs(value):
         return _with_way_down(found, problem, points[lowest] - x, -float(changes[lowest]))
-    rises_slightly = (changes > 1e3 * problem.rounding * abs(value)) & (changes < _GAIN * abs(value))
+    rises_slightly = (changes > _NOISE * problem.rounding * abs(value)) & (changes < _GAIN * abs(value))
     return found if np.count_nonzero(rises_slightly) >= _LEVEL_DECADES else certificate
 
 
