@@ -175,8 +175,8 @@ def _largest_rates(track: Track, sizes: Any, seeds: int, grids: Any, padded: boo
         rows, weights = _batches(seeds, size, width, len(data[1]), copies)
         ends = np.asarray(_ends(rates, adaptive, starts, rows, weights, data))
         for name, values in (("sgd", ends[:, ~adaptive]), ("adam", ends[:, adaptive])):
-            largest = [float(max(grids[name][row < DONE], default=np.nan)) for row in values]
-            found[name][str(size)] = float(np.median(largest))
+            largest = [float(max(grids[name][row < DONE], default=0.0)) for row in values]
+            found[name][str(size)] = float(np.median(largest)) or np.nan  # NaN if most seeds train at no rate
         means = np.where(np.isfinite(ends), ends, np.inf)[:, adaptive].mean(axis=0)
         found["best of adam"][str(size)] = float(grids["adam"][np.argmin(means)])
     return found
@@ -210,7 +210,8 @@ STABLE = Claim(
     source="the linear rule for SGD and the square-root rule for Adam",
     tolerance="Regression baselines. A rate trains where the loss on all digits is below 1 after 200 steps; grid of "
     "half octaves (of octaves in `smoke`), the median over the seeds.",
-    seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 10},
+    # Near the largest stable rate a single run succeeds or fails by rounding, so even `smoke` needs a median.
+    seeds={Scale.SMOKE: 3, Scale.SMALL: 3, Scale.FULL: 10},
     precision=32,
     build=_training,
     measure=_largest_rates,
