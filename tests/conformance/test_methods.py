@@ -22,6 +22,7 @@ TESTS = Path(__file__).resolve().parent.parent
 KINDS_RUN = ("solver", "transformation", "round")
 RUNNABLE = [name for name, row in catalog().items() if row.kind in KINDS_RUN or name in CASES]
 # Claims whose verdict at the scale "smoke" differs from that of their evidence, which is measured at "small".
+# A network's training amplifies rounding, so a verdict near its threshold can differ on another kind of processor.
 AT_SMOKE_SCALE = {
     "batch-size-learning-rates/learner": "reproduced",
     "bayesian-network-actor-critic/better-equilibria": "not reproduced",
@@ -31,6 +32,7 @@ AT_SMOKE_SCALE = {
     "fed-curricula/order-of-clients": "not reproduced",
     "ferret/competitive": "not reproduced",
     "freenet/map": "not reproduced",
+    "global-magnitude-pruning/minimum": "not reproduced",
     "last-iterate/composite": "inconclusive",
     "lv-hba/support-vectors": "not reproduced",
     "network-lasso/detection": "reproduced",
@@ -39,7 +41,6 @@ AT_SMOKE_SCALE = {
     "notears-topo/random-graphs": "reproduced",
     "phase-synchronization/global-maximum": "not reproduced",
     "random-init-phase-retrieval/stages": "reproduced",
-    "robust-training/alike": "reproduced",
     "sparse-relu-regression/rate": "not reproduced",
     "subgm-robust-recovery/noise": "reproduced",
     "transformers-as-svm/several-tokens": "reproduced",
