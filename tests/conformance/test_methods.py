@@ -27,6 +27,7 @@ AT_SMOKE_SCALE = {
     "batch-size-learning-rates/learner": "reproduced",
     "bayesian-network-actor-critic/better-equilibria": "not reproduced",
     "byzantine-pgd/usual-attacks": "reproduced",
+    "co2/slow-network": "reproduced",
     "deep-conjugate-direction/poisson": "not reproduced",
     "diffgrad/convolutional": "not reproduced",
     "fed-curricula/order-of-clients": "not reproduced",

@@ -324,7 +324,7 @@ PRUNING = Claim(
     judge=_accurate,
     draw=_draw_pruned,
     effects=_above_magnitudes,
-    finding="At a sparsity of 0.9 it gains 40 points over magnitude pruning. At 0.8 it gains 8, with an interval that "
+    finding="At a sparsity of 0.9 it gains 40 points over magnitude pruning. At 0.8 it gains 9, with an interval that "
     "includes 0.",
 )
 

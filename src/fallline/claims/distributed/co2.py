@@ -203,8 +203,8 @@ SLOW_NETWORK = Claim(
     judge=on_average(_sooner_and_as_good),
     draw=_draw_ends,
     effects=_sooner_and_as_good,
-    finding="In the same simulated time CO2's training loss is far below SlowMo's. Its test accuracy is 0.2 points "
-    "below SGD's on the first seeds, and 1.6 points below on fresh ones, beyond our margin of 1.",
+    finding="In the same simulated time CO2's training loss is far below SlowMo's. Its test accuracy is 1.1 points "
+    "below SGD's on the first seeds, and 1.3 points below on fresh ones, beyond our margin of 1.",
 )
 
 

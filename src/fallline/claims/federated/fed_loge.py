@@ -190,8 +190,9 @@ BOTH = Claim(
     draw=_draw_ends,
     panels=2,
     effects=_both_better,
-    finding="The personal models gain about 1 point over FedAvg's. The global model does not differ clearly from "
-    "FedAvg's, on either set of seeds.",
+    finding="The pilot seed picks FedLoGe's largest step size, at which its runs scatter: its global model is 10.5 "
+    "points behind FedAvg's, and its personal models do not differ clearly. On fresh seeds, tuned again, the global "
+    "models do not differ clearly and the personal ones gain about 1 point.",
 )
 
 

@@ -221,7 +221,7 @@ ALIKE = Claim(
     draw=_draw_maxima,
     panels=2,
     precision=32,
-    finding="After training on clean digits the losses differ by 10.5% of their rise for half of the digits, a little "
+    finding="After training on clean digits the losses differ by 10.6% of their rise for half of the digits, a little "
     "more than allowed, and by 6% on fresh seeds. After adversarial training it is 5%. There were no outliers.",
 )
 

@@ -73,7 +73,7 @@ SPARSE = Claim(
     differs="all weights may be nonzero",
     judge=_is_better,
     precision=32,
-    finding="0.75 of the error of the dense network: 0.15, 0.29 and 0.29 against 0.30, 0.38 and 0.30 for three data "
+    finding="0.78 of the error of the dense network: 0.18, 0.29 and 0.29 against 0.30, 0.38 and 0.30 for three data "
     "sets. Nearest neighbors have 0.31, kernel ridge regression 0.28.",
     effects=_smaller_error,
 )
