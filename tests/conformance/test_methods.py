@@ -41,6 +41,7 @@ AT_SMOKE_SCALE = {
     "neumann-networks/photograph": "not reproduced",
     "notears-topo/random-graphs": "reproduced",
     "phase-synchronization/global-maximum": "not reproduced",
+    "psgd-lie-groups/digits": "reproduced",
     "random-init-phase-retrieval/stages": "reproduced",
     "sparse-relu-regression/rate": "not reproduced",
     "subgm-robust-recovery/noise": "reproduced",

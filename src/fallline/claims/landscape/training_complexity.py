@@ -157,8 +157,7 @@ REACH = Claim(
     judge=_is_out_of_reach,
     draw=_draw_left,
     precision=32,
-    finding="Degree 3 stays unlearned on both sets of seeds. On the fresh ones another degree also keeps much of its "
-    "energy.",
+    finding="Degree 3 stays unlearned on both sets of seeds.",
 )
 
 
