@@ -99,7 +99,7 @@ def show(name: str, /, *, bibtex: Flag = False, json: Flag = False) -> int:
         return print_json({**about, **more, **summary, "claims": claims, **old_method_keys(row)})
     _print_table({**about, "use": row.use, "largest run": row.largest_run, "checked against": row.checked_against})
     for paragraph in row.description().split("\n\n"):
-        has_lines = paragraph.startswith((" ", "|"))  # formulas and tables
+        has_lines = paragraph.startswith((" ", "|", "- "))  # formulas, tables and lists
         print("", paragraph if has_lines else wrap(paragraph, "", ""), sep="\n")
     print()
     headline = row.headline
@@ -110,7 +110,7 @@ def show(name: str, /, *, bibtex: Flag = False, json: Flag = False) -> int:
     for claim in claims:
         print(wrap(f"{claim['name']} ({claim['role']}), {claim['outcome']}: {claim['statement']}", "  ", "    "))
         lines = [*map(effect_in_words, claim["effects"]), *map(check_in_words, claim["checks"])]
-        for line in filter(None, [*lines, revision_in_words(row, claim)]):
+        for line in filter(None, [*lines, revision_in_words(row, claim), claim["finding"]]):
             print(wrap(line, "    ", "      "))
     return 0
 
