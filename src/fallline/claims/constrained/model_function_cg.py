@@ -131,7 +131,7 @@ REGRESSION = Claim(
     tolerance="Regression baselines.",
     finding="No step raises the value, and the final values are within a few tenths of a percent of the subgradient "
     "method's, mostly lower. The interval of that gain includes 0 on the first seeds. The gap falls slowly at the "
-    "end, to between 1e-4 and 1e-3 of the first one.",
+    "end, to between 2e-4 and 1.4e-3 of the first one.",
     seeds={Scale.SMOKE: 2, Scale.SMALL: 4, Scale.FULL: 20},
     build=_outliers,
     measure=_fits,

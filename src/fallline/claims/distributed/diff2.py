@@ -128,7 +128,7 @@ FEW_ROWS = _against_dp_gd(
     statement="It does so on 4,000 of these rows too.",
     build=functools.partial(_insurance, 4000),
     finding="With 4,000 rows there is no gain: the squared gradient norms do not differ clearly, and DIFF2's training "
-    "loss is higher by 0.004.",
+    "loss is higher by 0.005.",
 )
 
 CLAIMS = (ALL_ROWS, FEW_ROWS)
