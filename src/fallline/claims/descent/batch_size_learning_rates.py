@@ -209,8 +209,9 @@ STABLE = Claim(
     kind="rate",
     source="the linear rule for SGD and the square-root rule for Adam",
     tolerance="Regression baselines. A rate trains where the loss on all digits is below 1 after 200 steps; grid of "
-    "half octaves (of octaves in `smoke`), the median over the seeds.",
-    # Near the largest stable rate a single run succeeds or fails by rounding, so even `smoke` needs a median.
+    "half octaves (of octaves in `smoke`), the median over the seeds. Two settings were changed after `smoke` "
+    "had failed: it has three seeds instead of one, since near the largest stable rate a single run decides little, "
+    "and a seed at which no rate trains counts as the lowest instead of leaving the median undefined.",
     seeds={Scale.SMOKE: 3, Scale.SMALL: 3, Scale.FULL: 10},
     precision=32,
     build=_training,
