@@ -20,6 +20,7 @@ from ..named_arrays import Arrays, joined, section
 from .differences import Numerical
 from .fill import prefers_products
 from .functions import MAX_DENSE, Function
+from .linearized import MIN_WORK, linearize_gradient
 from .matrices import Matrix, as_csr, entries, is_dense, submatrix
 from .programs import (
     Derivative,
@@ -302,11 +303,14 @@ class Compiled(Function):
 
     # ---- second derivatives ------------------------------------------------------------------------
 
+    def _pad(self, weights: np.ndarray) -> np.ndarray:
+        return weights if self.kept == self.size else np.concatenate([weights, np.zeros(self.size - self.kept)])
+
     def _second_products(self, x: np.ndarray, weights: np.ndarray, seeds: np.ndarray) -> np.ndarray | None:
         """The products of the curvature with the seeds; None where JAX has no second derivatives."""
         if forward in self._missing_modes and self._prefers_differences:
             return None
-        padded = weights if self.kept == self.size else np.concatenate([weights, np.zeros(self.size - self.kept)])
+        padded = self._pad(weights)
         answer = self._in_blocks(forward_over_reverse, x, seeds, padded)
         self.num_products += len(seeds)
         if answer is None and self.n <= MAX_DENSE:
@@ -360,9 +364,31 @@ class Compiled(Function):
         return self._differenced.curvature_error(x, weights, basis) if self._has_differenced_curvature else None
 
     def products(self, x: np.ndarray, weights: np.ndarray) -> Callable[[np.ndarray], np.ndarray]:
+        exact = self._exact_products(x, weights)
+
         def product(v: np.ndarray) -> np.ndarray:
+            image = exact(v)
+            return self._of_gradients.products(x, weights)(v) if image is None else image
+
+        return product
+
+    def _exact_products(self, x: np.ndarray, weights: np.ndarray) -> Callable[[np.ndarray], np.ndarray | None]:
+        """The product of the curvature with one vector after another; it is None without second derivatives."""
+
+        @functools.cache
+        def linearize() -> Callable[[np.ndarray], np.ndarray] | None:
+            if self._work < MIN_WORK or self._missing_modes:
+                return None
+            return linearize_gradient(
+                self.signature, self.data, *(a.astype(self.dtype) for a in (x, self._pad(weights)))
+            )
+
+        def product(v: np.ndarray) -> np.ndarray | None:
+            if (linear_map := linearize()) is not None:
+                self.num_products += 1
+                return linear_map(v)
             rows = self._second_products(x, weights, v[None])
-            return self._of_gradients.products(x, weights)(v) if rows is None else rows[0]
+            return None if rows is None else rows[0]
 
         return product
 
@@ -399,11 +425,11 @@ class Compiled(Function):
 
     def estimate_fill(self, x: np.ndarray) -> bool:
         """Use only products with the Hessian of an objective if its factor would fill in; whether it would."""
-        nearby = self._move_nearby(x)
+        exact = self._exact_products(self._move_nearby(x), np.ones(1))
 
         def multiply(v: np.ndarray) -> np.ndarray:
-            rows = self._second_products(nearby, np.ones(1), v[None])
-            return np.zeros(self.n) if rows is None else rows[0]
+            image = exact(v)
+            return np.zeros(self.n) if image is None else image
 
         self.is_filling = prefers_products(multiply, self.n)
         return self.is_filling
