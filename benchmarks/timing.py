@@ -8,7 +8,6 @@ import importlib.metadata
 import json
 import multiprocessing
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
@@ -114,62 +113,3 @@ def profile(title: str, run: Callable[[], Any], most: int = 8) -> None:
                 around.append((event.name.partition(".")[0], event.end_ns))
                 spent[around[-1][0]] += event.duration_ns
     report(f"profile: {title}", {name: round(100 * ns / spent.total()) for name, ns in spent.most_common(most)})
-
-
-def serve(run: Callable[[], Any], clock: Callable[[], float] = time.perf_counter) -> None:
-    """In a peer's process: run once for each line of standard input, and answer with the seconds."""
-    run()
-    print("ready", flush=True)
-    for _ in sys.stdin:
-        began = clock()
-        run()
-        print(clock() - began, flush=True)
-
-
-class Peer:
-    """A peer that runs in an environment of its own, whose process waits for its turns."""
-
-    def __init__(self, python: str, file: str, *arguments: str):
-        self.process = subprocess.Popen(
-            [python, file, "--serve", *arguments], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-        )
-        assert self.process.stdout.readline().strip() == "ready", f"{' '.join(arguments)} does not run"
-
-    def seconds(self) -> float:
-        self.process.stdin.write("\n")
-        self.process.stdin.flush()
-        return float(self.process.stdout.readline())
-
-    def close(self) -> None:
-        self.process.stdin.close()
-        self.process.wait()
-
-
-def compare(
-    title: str,
-    ours: dict[str, Callable[[], Any]],
-    peers: dict[str, Peer],
-    rounds: int,
-    clock: Callable[[], float] = time.perf_counter,
-) -> None:
-    """Print the least seconds of each, in turn, and their ratios to the first."""
-
-    def timed(run: Callable[[], Any]) -> Callable[[], float]:
-        def seconds() -> float:
-            began = clock()
-            run()
-            return clock() - began
-
-        run()
-        return seconds
-
-    runs = {**{name: timed(run) for name, run in ours.items()}, **{name: peer.seconds for name, peer in peers.items()}}
-    times = {name: [] for name in runs}
-    for _ in range(rounds):
-        for name, run in runs.items():
-            times[name].append(run())
-    for peer in peers.values():
-        peer.close()
-    least = {name: round(min(found), 4) for name, found in times.items()}
-    first = next(iter(least.values()))
-    report(title, least | {f"{name} / ours": round(least[name] / first, 2) for name in least})

@@ -1,9 +1,9 @@
-"""Time and memory of `diagnose`, `certify`, Hessian products, eigenvalues and diffGrad on pretrained PyTorch models.
+"""Time and memory of `diagnose`, `certify`, Hessian products and eigenvalues on pretrained PyTorch models.
 
     python -m benchmarks.diagnosis.pretrained [minilm | resnet | distilgpt2] [PART ...]
 
-The parts are products, certify, stationary, diagnose, limit, eigenvalues and diffgrad; by default all. A run replaces
-the recorded tables of its own model and parts only. Times are those of the processor, with PyTorch on one thread.
+The parts are products, certify, stationary, diagnose, limit and eigenvalues; by default all. A run replaces
+the recorded rows of its own model and parts only. Times are those of the processor, with PyTorch on one thread.
 Memory is the peak resident size above that of the training at rest, in copies of the model, activations included; it
 needs Linux.
 """
@@ -24,7 +24,6 @@ import torch
 import transformers
 
 import fallline as fl
-import fallline.compat.torch as ft
 from benchmarks.recording import RESULTS, record
 from benchmarks.timing import interleaved, report
 from fallline.core.models import adapt
@@ -197,23 +196,15 @@ def eigenvalues(model, batches, optimizer):
     return rows | {"power iteration": plain, "power iteration, preconditioned": scaled}
 
 
-def diffgrad(model, batches, optimizer):
-    import pytorch_optimizer
-
-    model.zero_grad()
-    loss(model, batches[0]).backward()
-    kinds = {"fallline": ft.DiffGrad, "pytorch_optimizer": pytorch_optimizer.DiffGrad, "torch AdamW": torch.optim.AdamW}
-    return timed({name: kind(model.parameters(), 1e-9).step for name, kind in kinds.items()}, 7)
-
-
 def main() -> None:
     warnings.simplefilter("ignore")
     torch.set_num_threads(1)
     earlier = RESULTS / "diagnosis" / "pretrained.json"
-    for title, rows in json.loads(earlier.read_text())["tables"].items() if earlier.exists() else ():
-        record(title, rows)
+    tables = json.loads(earlier.read_text())["tables"] if earlier.exists() else {}
     models = [f for f in (minilm, resnet, distilgpt2) if f.__name__ in sys.argv] or [minilm, resnet, distilgpt2]
-    parts = [products, certify, stationary, diagnose, limit, eigenvalues, diffgrad]
+    parts = [products, certify, stationary, diagnose, limit, eigenvalues]
+    for title, rows in tables.items():
+        record(title, rows)
     for make in models:
         torch.manual_seed(0)
         name, model, batches, optimizer = make()
@@ -223,9 +214,12 @@ def main() -> None:
             loss(model, batch).backward()
             optimizer.step()
         for part in [f for f in parts if f.__name__ in sys.argv] or parts:
-            if part is not eigenvalues or make is not distilgpt2:  # the peers need a criterion of logits and labels
-                used = batches[-20:] if part is not eigenvalues else batches[:1]
-                report(f"{name}: {part.__name__}", part(model, used, optimizer))
+            if part in (stationary, limit, eigenvalues) and make is not minilm:  # one model shows these
+                continue
+            used = batches[-20:] if part is not eigenvalues else batches[:1]
+            rows = tables.setdefault(part.__name__, {})
+            rows[name] = part(model, used, optimizer)
+            report(part.__name__, rows)
 
 
 if __name__ == "__main__":

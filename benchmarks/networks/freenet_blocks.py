@@ -30,9 +30,9 @@ def main() -> None:
         figures = {
             "classes": len(classes) - 1,
             "freenet": float(np.mean(found[tested] == truth[tested])),
-            "the machine on means": machine.score(means[tested], truth[tested]),
+            "SVM on local means": machine.score(means[tested], truth[tested]),
         }
-        report(f"Accuracy on separate blocks, labels from color {color}", figures, "above the machine")
+        report(f"accuracy, labels from color {color}", figures, "above the SVM")
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ by `pip install --no-deps torchattacks==3.5.1`; without it the attack is left ou
 from __future__ import annotations
 
 import importlib.util
+from itertools import pairwise
 from typing import Any
 
 import jax
@@ -16,11 +17,29 @@ import optax
 import torch
 from torch.nn.utils import prune as torch_prune
 
-from benchmarks.networks.networks import LABELS, LAYERS, ROWS, SIZES, torch_model
 from benchmarks.timing import first_and_later, report, versioned
 from fallline.networks import prune
 from fallline.parts.attack import worst_inputs
 from fallline.parts.dense import dense_network
+
+RANDOM = np.random.default_rng(0)
+SIZES = (64, 200, 200, 10)
+LAYERS = [
+    ((RANDOM.standard_normal((b, a)) * np.sqrt(2 / a)).astype(np.float32), np.zeros(b, np.float32))
+    for a, b in pairwise(SIZES)
+]
+ROWS = RANDOM.random((500, 64), dtype=np.float32)
+LABELS = RANDOM.integers(0, 10, 500)
+
+
+def build_torch_model() -> torch.nn.Sequential:
+    """The network of `LAYERS` in PyTorch."""
+    model = torch.nn.Sequential()
+    for weights, bias in LAYERS:
+        layer = torch.nn.Linear(*weights.T.shape)
+        layer.load_state_dict({"weight": torch.tensor(weights), "bias": torch.tensor(bias)})
+        model.extend([layer, torch.nn.ReLU()])
+    return model[:-1]
 
 
 def pruning() -> None:
@@ -44,7 +63,7 @@ def pruning() -> None:
 def attack() -> None:
     import torchattacks
 
-    network, pgd = dense_network(LAYERS), torchattacks.PGD(torch_model(), eps=0.05, alpha=0.005, steps=40)
+    network, pgd = dense_network(LAYERS), torchattacks.PGD(build_torch_model(), eps=0.05, alpha=0.005, steps=40)
     rows = 0.05 + 0.9 * ROWS  # torchattacks clips to the range from 0 to 1
 
     def loss(x: Any) -> Any:

@@ -13,7 +13,6 @@ from stable_baselines3.common.env_util import make_vec_env
 from stable_baselines3.common.evaluation import evaluate_policy
 
 import fallline as fl
-from benchmarks.policy.policy import cart_pole
 from benchmarks.timing import first_and_later, report, versioned
 from fallline import policy
 
@@ -33,7 +32,9 @@ def steps_of_ppo(seed):
 
 def main():
     torch.set_num_threads(1)
-    (problem, linear), solver = cart_pole(), policy.policy_gradient(0.2)
+    problem = policy.PolicyProblem(policy.as_environment("CartPole-v1", 200))
+    linear = policy.Policy(problem.environment)
+    solver = policy.policy_gradient(0.2)
     wide, model = policy.Policy(problem.environment, (64, 64)), PPO("MlpPolicy", environments(1), seed=0)
     train = functools.partial(fl.minimize, problem, solver=solver, key=0, steps=1000, every=100)
     record = ("total_reward", "calls.environment_step")

@@ -192,7 +192,7 @@ SLOW_NETWORK = Claim(
     source="the abstract; here scikit-learn's digits, a network 64–32–10, 8 workers",
     tolerance="As accurate means within 1 point. Each method has the best of five step sizes, by training loss; SGD by "
     "accuracy, on which it is compared. The grid was moved up after a first run, whose best step sizes were its "
-    "largest. The clock is simulated and assumes full overlap; `benchmarks/distributed/co2.py` measures the real one.",
+    "largest. The clock is simulated and assumes full overlap; `benchmarks/compat/ddp_hooks.py` times a real one.",
     seeds={Scale.SMOKE: 2, Scale.SMALL: 10, Scale.FULL: 30},
     precision=32,
     build=_slow_network,
