@@ -62,3 +62,33 @@ def test_every_section_is_offered_as_a_block(fit):
     }
     code, said = fit("\n".join(f"{title}\n{join(np.round(columns, 6).T)}" for title, columns in sections.items()))
     assert code == 2 and "37 rows" in said
+
+
+@pytest.mark.parametrize(
+    "table",
+    [
+        "XYPOINTS=(XY..XY)\n$$ peaks\n1,2 3,4\n",
+        "XYPOINTS=(XY..XY)\n0, 1\n1, 2; 3, 4\n",
+        "PEAK TABLE=(XY)\n1,2 3,4\n",
+        "XYDATA=\n(X++(Y..Y))\n",
+        "XY-DATA=(X++(Y..Y))\n",
+    ],
+)
+def test_a_packed_line_is_refused_wherever_it_stands(fit, table):
+    code, said = fit(f"##TITLE=film\n##{table}{join([row[:2] for row in ROWS], ', ')}##END=\n", "--bad-rows", "skip")
+    assert code == 2 and "JCAMP-DX" in said
+
+
+def test_a_factor_of_jcamp_is_reported(fit):
+    labels = "##XFACTOR=1.0\n##YFACTOR= 1E-3\n##XYPOINTS=(XY..XY)\n"
+    code, said = fit(f"{labels}{join([row[:2] for row in ROWS], ', ')}##END=\n")
+    assert code == 0 and "multiply y by 0.001" in said and "XFACTOR" not in said and "1 name" not in said
+
+
+def test_names_that_are_moved_past_row_labels_are_reported(fit):
+    assert "2 names for 3 columns: the first column is taken as labels" in fit(join(["xy", *ROWS]))[1]
+
+
+def test_a_huge_name_is_shown_in_part(fit):
+    code, said = fit(join([("x", "y", "w" * 100_000), *ROWS]))
+    assert code == 0 and len(said) < 2000

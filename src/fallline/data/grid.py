@@ -18,7 +18,7 @@ import numpy as np
 import pyarrow
 
 from ..core.errors import InputError, check_choice
-from . import limits
+from . import _jcamp, limits
 from ._durations import with_elapsed_times
 from ._expansion import check_archive, check_cells, check_parquet
 from ._padding import without_padding
@@ -32,7 +32,6 @@ from .source import EXPECTED, as_utf8, read_bytes
 __all__ = ["Grid", "Read", "grid_reader", "read_grid"]
 
 _SAMPLE_LINES, _SAMPLE_BYTES = 1000, 1 << 20
-_JCAMP_TABLE = re.compile(rb"##[\w ]{1,20}=[ \t]{0,20}(?P<form>\([\w+( ]{1,20}\.\.[\w) ]{1,20}).*\n(?P<row>[^$\n]*)")
 _WORKBOOKS = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
 
 
@@ -67,18 +66,8 @@ def grid_reader(path: Path, file: str, options: TableOptions, argument: str) -> 
     if data.startswith(_WORKBOOKS):
         return functools.partial(_of_sheet, _sheet(data, file, options, argument))
     data, encoding = as_utf8(data, options.encoding, file, argument)
-    _refuse_packed_jcamp(data, file, argument)
+    _jcamp.refuse_packed(data, file, argument)
     return functools.partial(_of_text, data, encoding, file, argument)
-
-
-def _refuse_packed_jcamp(data: bytes, file: str, argument: str) -> None:
-    """Refuse a JCAMP-DX table with several points in a line, which would pass for the columns of one point."""
-    for table in _JCAMP_TABLE.finditer(data, 0, _SAMPLE_BYTES):
-        form = table["form"].decode().strip()
-        count = len(re.findall(rb"[^\s,;]+", table["row"]))
-        if "++" in form or count > len(form.strip("( ").partition(".")[0]):
-            got = f"{file}, a JCAMP-DX table of the form {form} with several points in a line"
-            raise InputError(argument, got, "one point in each line: export the spectrum as CSV")
 
 
 def _of_text(data: bytes, encoding: str, file: str, argument: str, options: TableOptions, part: range | None) -> Grid:
@@ -96,12 +85,13 @@ def _of_text(data: bytes, encoding: str, file: str, argument: str, options: Tabl
             break
         sample.append(line.decode().rstrip("\n"))
         most = max(map(re.sub(rb'"[^"]*"', b"", line).count, (b",", b";", b"\t")))
-        limits.check_size(argument, file, most + 1, limits.COLUMNS, "columns")
+        limits.check_size(argument, f"{file}, line {len(sample)}", most + 1, limits.COLUMNS, "columns")
     del stream
     layout = sniff(without_padding(sample) or [""], options)
     if layout.first > len(sample):
         raise InputError(argument, f"{file} without data", EXPECTED)
     start = sum(len(line.encode()) + 1 for line in sample[: layout.first - 1])
+    layout.notes += _jcamp.note_factors(data)
     if layout.delimiter == " ":
         data, start = _single_spaces(data, start), 0
     width = max(layout.width, len(layout.header.cells) if layout.header else 0)

@@ -345,6 +345,8 @@ class _Sample:
                     layout.header_in_comment = self.is_comment(i)
                     if any(names[max(len(self.rows[k].cells) for k in self.below if k >= first) :]):
                         self.note_names(layout, i, len(names), "the last are left without data")
+                    elif len(names) == len(self.rows[i].cells) + 1 and names[1:] == self.rows[i].cells:
+                        self.note_names(layout, i, len(names) - 1, "the first column is taken as labels of the rows")
                     return
         if plain and plain[0] == first - 1 and self.delimiter != " ":
             row = self.rows[plain[0]]
@@ -352,7 +354,7 @@ class _Sample:
                 layout.short_header = row
         if above and not layout.short_header and "value" not in self.kinds[above[0]]:
             names = [cell for cell in self.rows[above[0]].cells if cell.lstrip("".join(self.comments))]
-            if len(names) != self.width:
+            if len(names) != self.width and "=" not in self.rows[above[0]].text:  # which is a setting
                 self.note_names(layout, above[0], len(names), "it is not taken as the header")
         if self.rows[first].cells == [str(place) for place in range(self.width)]:
             line = self.rows[first].line

@@ -16,6 +16,7 @@ __all__ = ["ESCAPES", "Reading", "counted", "listed", "printable", "ranges"]
 ESCAPES = r"\x1b\[[0-9;]*m"
 """The pattern of a terminal's color codes."""
 
+_NAME_LENGTH = 200  # characters that are shown; a question of a survey fits
 _CONTROLS = re.compile("[\x00-\x09\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
 
 
@@ -75,7 +76,7 @@ def counted(number: int, noun: str) -> str:
 
 def listed(names: Sequence[str], most: int = 12) -> str:
     """The first names, with commas between them."""
-    return first_names(names, most)
+    return first_names([name[:_NAME_LENGTH] + "…" * (len(name) > _NAME_LENGTH) for name in names], most)
 
 
 def ranges(lines: Any, most: int = 6) -> str:
