@@ -71,10 +71,12 @@ class Reader:
     labels: tuple[str, str] = ("x", "y")
     origins: dict[str, np.datetime64] = dataclasses.field(default_factory=dict)
     durations: tuple[str, ...] = ()
+    y_origin: str = ""  # if the measured values were dates
 
     def describe_times(self) -> list[str]:
         """A line with the unit of each column of dates or durations."""
-        dates = [f"{name} counts days since {np.datetime_as_string(day, 'auto')}" for name, day in self.origins.items()]
+        origins = self.origins | ({self.labels[1]: np.datetime64(self.y_origin)} if self.y_origin else {})
+        dates = [f"{name} counts days since {np.datetime_as_string(day, 'auto')}" for name, day in origins.items()]
         return dates + [
             f"{name} counts days; divide it by np.timedelta64(1, 's') for seconds" for name in self.durations
         ]
@@ -105,6 +107,9 @@ class Reader:
             days = as_days(value, self.origins.get(name))
             array = days[0] if days else value if np.ma.isMaskedArray(value) else as_numpy(value)
         except (TypeError, ValueError):
+            if getattr(getattr(value, "dtype", None), "kind", "") == "m":
+                expected = "durations of a fixed length; .astype(int) gives the number of months or years"
+                raise InputError(name, str(value.dtype), expected) from None
             raise InputError(name, type(value).__name__, "an array of numbers or dates") from None
         if days and days[1] is not None:
             self.origins[name] = days[1]
@@ -176,8 +181,11 @@ def read(
     reader.labels = str(x_label or "x"), y if isinstance(y, str) else str(getattr(y, "name", None) or "y")
     sigma, sigma_x = (_wide(name, _column(name, a, data)) for name, a in zip(("sigma", "sigma_x"), errors, strict=True))
     arrays = reader(x), _wide("y", _column("y", y, data)), sigma, sigma_x
-    if getattr(getattr(_column("y", y, data), "dtype", None), "kind", "") == "m":
-        reader.durations = (*reader.durations, reader.labels[1])
+    if days := as_days(_column("y", y, data)):
+        if days[1] is None:
+            reader.durations = (*reader.durations, reader.labels[1])
+        else:
+            reader.y_origin = str(days[1])
     whole = DataSet(
         *jax.tree.map(lambda a: a.copy(), arrays)
     )  # the result reads them later, and the caller may refill its own
