@@ -4,7 +4,7 @@
 
 A test counts if it calls the function and passes with SciPy's. Each run has a process of its own, and times are
 CPU seconds. lifelines' wheel has no tests: put its unpacked source distribution on `PYTHONPATH`. Rows of other clients
-are kept. With options for pytest nothing is recorded.
+are kept. With options for pytest nothing is recorded. A second table names the tests that fail with ours.
 """
 
 from __future__ import annotations
@@ -57,8 +57,10 @@ CLIENTS = {
     ],
 }
 CASES = 3  # of each parametrized test; some have hundreds
-EXCLUDED = "n_jobs|basin"  # worker processes and basinhopping keep SciPy's function
+# Worker processes and basinhopping keep SciPy's function. The others fit 250,000 to a million rows by Nelder–Mead.
+EXCLUDED = "n_jobs|basin|lnf_inference(?!_with_small)|exponential_data_produces_correct_inference_no_censorship"
 TITLE = "the tests of SciPy's clients"
+FAILURES = "the tests that fail with ours"
 
 
 class Recorder:
@@ -68,6 +70,7 @@ class Recorder:
         self.function = function
         self.chosen = chosen
         self.inside = 0.0
+        self.calls = 0
         self.tests = defaultdict(lambda: {"passed": True})
         self.original = scipy.optimize.minimize
         scipy.optimize.minimize = self.call
@@ -75,6 +78,7 @@ class Recorder:
     def call(self, *args: object, **options: object) -> scipy.optimize.OptimizeResult:
         if sys._getframe(1).f_globals["__name__"].startswith("scipy."):  # as in basinhopping: no import of the client's
             return self.original(*args, **options)
+        self.calls += 1
         began = time.process_time()
         try:
             return self.function(*args, **options)
@@ -94,9 +98,10 @@ class Recorder:
     def pytest_runtest_protocol(self, item: pytest.Item) -> Generator[None, object, object]:
         np.random.seed(0)  # noqa: NPY002
         self.inside = 0.0
+        self.calls = 0
         began = time.process_time()
         outcome = yield
-        self.tests[item.nodeid] |= {"whole": time.process_time() - began, "inside": self.inside}
+        self.tests[item.nodeid] |= {"whole": time.process_time() - began, "inside": self.inside, "calls": self.calls}
         return outcome
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
@@ -116,12 +121,13 @@ def run_tests(client: str, side: str, folder: Path, options: list[str]) -> None:
     places = [f"--rootdir={package}", f"--confcutdir={package}", *(str(package / place) for place in CLIENTS[client])]
     pytest.main([*settings, *places, *options], [recorder])
     tests = {
-        name: test for name, test in recorder.tests.items() if side == "ours" or (test["passed"] and test["inside"])
+        name: test for name, test in recorder.tests.items() if side == "ours" or (test["passed"] and test["calls"])
     }
     Path(f"{side}.json").write_text(json.dumps(tests), "utf-8")
 
 
-def compare(client: str, options: list[str]) -> dict[str, float]:
+def compare(client: str, options: list[str]) -> tuple[dict[str, float], list[str]]:
+    """The counts and ratios of a client, and the names of its tests that do not pass with ours."""
     with tempfile.TemporaryDirectory() as folder:
         sides = []
         for side in ("scipy", "ours"):
@@ -131,7 +137,7 @@ def compare(client: str, options: list[str]) -> dict[str, float]:
     row = {"pass with SciPy": len(theirs), "pass with ours": sum(test["passed"] for test in ours.values())}
     for title, key in (("time of the tests / SciPy's", "whole"), ("time in minimize / SciPy's", "inside")):
         row[title] = sum(test[key] for test in ours.values()) / sum(test[key] for test in theirs.values())
-    return row
+    return row, [name for name in theirs if not ours.get(name, {}).get("passed")]
 
 
 def main(arguments: list[str]) -> None:
@@ -140,15 +146,19 @@ def main(arguments: list[str]) -> None:
         return
     options = [argument for argument in arguments if argument not in CLIENTS]
     file = RESULTS / "compat" / "scipy_clients.json"
-    rows = json.loads(file.read_text("utf-8"))["tables"][TITLE] if file.exists() else {}
+    tables = json.loads(file.read_text("utf-8"))["tables"] if file.exists() else {}
+    rows = tables.get(TITLE, {})
+    failures = tables.get(FAILURES, {})
     for client in [argument for argument in arguments if argument in CLIENTS] or CLIENTS:
         if client == "lifelines" and not all(map(importlib.util.find_spec, ["lifelines", "lifelines.tests"])):
             print("left out: lifelines needs its source distribution")
             continue
-        rows[client] = compare(client, options)
-        print(client, rows[client])
+        rows[client], failed = compare(client, options)
+        failures[client] = {"tests": ", ".join(f"`{name.rpartition('/')[2]}`" for name in failed) or "none"}
+        print(client, rows[client], failures[client])
     if not options:
         report(TITLE, rows, "all pass, in at most twice the time")
+        report(FAILURES, failures)
 
 
 if __name__ == "__main__":
