@@ -168,3 +168,61 @@ def test_a_better_point_on_a_kink_keeps_the_success_and_a_value_without_bound_do
     result = fs.minimize(lasso, np.ones(6), method="Nelder-Mead")
     assert result.success and result.x == pytest.approx([0, 0, 0, 0, 1.5, -2.5], abs=1e-4)
     assert not fs.minimize(lambda x: -np.log1p(x @ x), [1.0], method="BFGS", options={"maxiter": 60}).success
+
+
+@pytest.mark.parametrize(("n", "options"), [(3, {"method": "L-BFGS-B", "tol": 1e-4}), (25, {"method": "SLSQP"})])
+def test_a_float32_function_that_scipys_differences_do_not_change_is_minimized(n, options):
+    def distance(x):
+        return np.sum((x.astype(np.float32) - 3) ** 2).item() + 1
+
+    assert so.minimize(distance, np.ones(n), **options).fun == 4 * n + 1
+    result = fs.minimize(distance, np.ones(n), **options)
+    assert result.success and result.fun == pytest.approx(1, abs=1e-3)
+
+
+@pytest.mark.parametrize("fun", [lambda x: round(np.sum((x - 1) ** 2), 2), lambda x: np.sum(np.ceil(x * x)) + 1e4])
+def test_a_success_on_a_step_of_a_staircase_does_not_stand(fun):
+    result = fs.minimize(fun, [-2.3, 3.4, -1.2], method="L-BFGS-B", bounds=[(-5, 5)] * 3)
+    assert not result.success and ("plateau" in result.message or "jumps by" in result.message)
+
+
+@pytest.mark.parametrize("start", [[4, 4.1, 4.3], [10, 10.1, 10.3]])
+def test_the_tail_of_a_bell_is_a_plateau_and_not_the_callers_step_limit(start):
+    def bell(x):
+        return np.exp(-x @ x) - 30, -2 * x * np.exp(-x @ x)
+
+    result = fs.minimize(bell, start, jac=True, method="L-BFGS-B", options={"maxiter": 50})
+    assert result.status == 2 and "plateau" in result.message and "step limit" not in result.message
+
+
+def test_a_success_is_not_exchanged_for_a_higher_minimum():
+    def wells(x):
+        return 1e-9 * np.sum((x - 1) ** 2 - 3 * np.exp(-(((x - 2e-4) / 1e-4) ** 2)))
+
+    given = {"method": "SLSQP", "constraints": {"type": "ineq", "fun": lambda x: 2 - x}, "bounds": [(0, 2)] * 2}
+    start = [1.2e-4, 1.2e-4]
+    assert fs.minimize(wells, start, **given).fun <= so.minimize(wells, start, **given).fun < 0
+
+
+def test_each_state_of_cobyla_has_the_violation():
+    seen = []
+    given = {"method": "COBYLA", "callback": lambda intermediate_result: seen.append(intermediate_result.maxcv)}
+    fs.minimize(lambda x: bowl(x)[0], START, **given)
+    assert set(seen) == {0}
+
+
+def test_jacobians_are_sparse_where_scipys_are():
+    result = fs.minimize(bowl, START, method="trust-constr", bounds=[(-2, 2)] * 2, **DERIVATIVES["trust-constr"])
+    assert result.jac[0].toarray() == pytest.approx(np.eye(2))
+    assert fs.least_squares(lambda x: x - 1, START, jac_sparsity=np.eye(2)).jac.toarray() == pytest.approx(np.eye(2))
+
+
+def test_a_point_with_a_masked_sigma_is_left_out():
+    sigma = np.ma.masked_equal([1, 0, 1, 1], 0)
+    assert fs.curve_fit(lambda x, a: a * x, [1, 2, 3, 4], [2, 9, 6, 8], sigma=sigma)[0] == pytest.approx([2])
+
+
+def test_a_certificate_takes_three_hessians():
+    given = {"fun": lambda x: bowl(x)[0], "x0": np.zeros(30), "jac": lambda x: bowl(x)[1], "method": "BFGS"}
+    result = fs.minimize(**given)
+    assert result.certificate.is_minimum and result.njev < so.minimize(**given).njev + 3 * 30 + 10

@@ -129,7 +129,10 @@ def describe_point(
         inverse = np.zeros((len(x), len(x)))
         of_free = np.linalg.pinv(dense(model.hessian), hermitian=True) * model.scales * model.scales[:, None]
         inverse[np.ix_(model.free, model.free)] = of_free
-        fields["hess_inv"] = InverseHessian.of_matrix(inverse) if method == "l-bfgs-b" else inverse
+        if method != "l-bfgs-b":
+            fields["hess_inv"] = inverse
+        elif np.isfinite(inverse).all():  # it overflows far out on a plateau
+            fields["hess_inv"] = InverseHessian.of_matrix(inverse)
 
     is_held = ((x <= problem.lower) & (slope > 0)) | ((x >= problem.upper) & (slope < 0))
     projected = np.where(is_held, 0, slope)

@@ -19,13 +19,16 @@ _MIN_SIZE = 0.1  # of a variable for its step; a shorter one would leave second 
 class FixedSteps(Function):
     """An objective whose errors are the change of its differences when their steps double.
 
-    Where the steps do not suit it, these errors are large and no minimum is certified.
+    Where the steps do not suit it, these errors are large and no minimum is certified. It `is_blind` once a step has
+    left the value unchanged, as that of a rounded function: then the errors are 0 too, and mean nothing.
     """
 
     is_approximate = True
 
     def __init__(self, inner: Numerical):
         self.inner = inner
+        self.is_blind = False
+        self._last: tuple[np.ndarray, np.ndarray] | None = None  # point and steps of the last longer differences
         self._known: dict[tuple[bytes, int], tuple[np.ndarray, np.ndarray]] = {}
 
     def values(self, x: np.ndarray) -> np.ndarray:
@@ -38,6 +41,10 @@ class FixedSteps(Function):
         return np.abs(self._differentiate(x, 1)[0] - self._differentiate(x, 2)[0])
 
     def curvature(self, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None = None) -> np.ndarray:
+        if self._last is not None and (x.tobytes(), 1) not in self._known:
+            center, steps = self._last
+            if np.all(np.abs(x - center) <= np.abs(steps)):  # those differences have already seen this far
+                return weights[0] * self._differentiate(center, 2)[1]
         return weights[0] * self._differentiate(x, 1)[1]
 
     def curvature_error(self, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None = None) -> np.ndarray:
@@ -51,6 +58,8 @@ class FixedSteps(Function):
             steps = (_GRADIENT_STEP if inner.given_jacobian else _VALUE_STEP) * np.maximum(np.abs(x), _MIN_SIZE)
             steps = stretch * np.minimum(steps, (inner.upper - inner.lower) / 8)
             steps = (x + np.where(inner.upper - x >= x - inner.lower, steps, -steps)) - x
+            if stretch == 2:
+                self._last = x.copy(), steps
             self._known[key] = (self._difference_gradients if inner.given_jacobian else self._difference_values)(
                 x, steps
             )
@@ -73,6 +82,7 @@ class FixedSteps(Function):
 
         moves = np.diag(steps)
         rises = {i: measure_rise(moves[i]) for i in np.flatnonzero(steps).tolist()}
+        self.is_blind |= 0 in rises.values()
         third = np.where(self.inner.inside(x - steps) == x - steps, -1, 2)  # point of each parabola, in steps
         gradient = np.zeros(len(x))
         hessian = np.zeros_like(moves)

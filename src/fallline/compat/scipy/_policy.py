@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import dataclasses
+
 import numpy as np
 from scipy.optimize import OptimizeResult
 
 from ..._engine.certificate.plateau import PLATEAU
-from ..._engine.solver import Solved
+from ..._engine.solver import LOWER, Solved
 from ...core.certificate import Verdict
 from ...core.errors import InputError
 from ...core.status import Ending
@@ -57,9 +59,19 @@ def _seek_confirmation(stages: Stages, end: Solved) -> OptimizeResult:
 
 
 def _is_lower(stages: Stages, end: Solved, other: OptimizeResult, margin: float = _BETTER) -> bool:
-    """Whether an end is below SciPy's. Near the value 0, a decrease counts beside that of the whole run."""
-    size = max(abs(other.fun), min(abs(stages.functions[0].first_value - other.fun), 1))
-    return end.ending is not Ending.INFEASIBLE and end.run.value < other.fun - margin * size
+    """Whether an end is below SciPy's."""
+    return end.ending is not Ending.INFEASIBLE and end.run.value < other.fun - margin * _measure_size(stages, other)
+
+
+def _is_higher(stages: Stages, end: Solved, other: OptimizeResult) -> bool:
+    """Whether an end is above SciPy's, which does not owe its value to a violated constraint."""
+    is_above = end.run.value > other.fun + _BETTER * _measure_size(stages, other)
+    return bool(is_above and (not stages.constraints or stages.problem.infeasibility(other.x) <= LOWER))
+
+
+def _measure_size(stages: Stages, other: OptimizeResult) -> float:
+    """What a change of SciPy's value is compared with. Near the value 0, it is the decrease of the whole run."""
+    return max(abs(other.fun), min(abs(stages.functions[0].first_value - other.fun), 1))
 
 
 def _continue(stages: Stages, first: OptimizeResult, escapes: int) -> OptimizeResult:
@@ -71,9 +83,18 @@ def _continue(stages: Stages, first: OptimizeResult, escapes: int) -> OptimizeRe
     try:
         has_moved = not np.array_equal(first.x, stages.start)
         if is_small and not stages.is_loose and _can_afford_hessian(stages):
-            return _finish(stages, first)
+            # The status of trust-constr promises a gradient below 1e-8, which fixed steps do not resolve.
+            refined = stages.refine(first.x, stages.steps_left, is_quick=stages.name != "trust-constr")
+            return _finish(stages, first, refined)
+        if stages.takes_scipys_differences and (not has_moved or _has_single_precision(stages, first)):
+            # SciPy's step of 1.5e-8 may not have changed the value at all.
+            stages.measure_gradients()
+            second = stages.run_scipy(first.x)
+            if second is not None and (second.ending is Ending.INTERRUPTED or _refutes(stages, second, first)):
+                return _continue(stages, second, escapes)
         if is_small and (stages.constraints or not has_moved):
-            return _finish(stages, first) if _is_false(stages.refine(first.x, 0, is_quick=True)) else first
+            refined = stages.refine(first.x, 0, is_quick=True)
+            return _finish(stages, first, refined) if _is_false(refined) else first
         if stages.constraints or not escapes:
             return first
         products = min(max(stages.steps // 3, _MIN_PRODUCTS), _MAX_PRODUCTS)
@@ -88,6 +109,17 @@ def _continue(stages: Stages, first: OptimizeResult, escapes: int) -> OptimizeRe
     return first if second is None else _continue(stages, second, escapes - 1)
 
 
+def _has_single_precision(stages: Stages, first: OptimizeResult) -> bool:
+    """Whether the first and the last value fit into float32, whatever their type."""
+    values = np.append(first.fun, stages.functions[0].first_value).astype(float)
+    return np.array_equal(values.astype(np.float32), values)
+
+
+def _refutes(stages: Stages, second: OptimizeResult, first: OptimizeResult) -> bool:
+    """Whether a second run of SciPy's method has ended below the first."""
+    return bool(second.fun < first.fun - _BETTER * _measure_size(stages, first))
+
+
 def _can_afford_hessian(stages: Stages) -> bool:
     """Whether four Hessians by differences at most double the calls. Under constraints no cheaper check exists."""
     value, gradient, _ = stages.functions
@@ -97,17 +129,19 @@ def _can_afford_hessian(stages: Stages) -> bool:
 
 def _is_false(end: Solved) -> bool:
     """Whether no tolerance excuses a success at this point."""
-    certificate = end.certificate
-    return certificate is not None and (certificate.verdict is Verdict.STRICT_SADDLE or certificate.reason == PLATEAU)
+    return _is_on_plateau(end) or (end.certificate is not None and end.certificate.verdict is Verdict.STRICT_SADDLE)
 
 
-def _finish(stages: Stages, first: OptimizeResult) -> OptimizeResult:
-    """Continue a success to a certified minimum. Where none is found it stands, unless the value keeps falling."""
-    # The status of trust-constr promises a gradient below 1e-8, which fixed steps do not resolve.
-    refined = stages.refine(first.x, stages.steps_left, is_quick=stages.name != "trust-constr")
+def _is_on_plateau(end: Solved) -> bool:
+    return end.certificate is not None and end.certificate.reason == PLATEAU
+
+
+def _finish(stages: Stages, first: OptimizeResult, refined: Solved) -> OptimizeResult:
+    """Continue a `refined` success to a certified minimum. Without one it stands, unless the value keeps falling."""
     if refined.ending not in _ENDED:
         stages.check_derivatives(first.x, may_replace=True)
-        refined = stages.refine(refined.run.x, stages.steps_left)
+        if not _is_on_plateau(refined):  # where Newton has no step
+            refined = stages.refine(refined.run.x, stages.steps_left)
     if refined.ending in _ENDED:
         return stages.describe(refined)
     if refined.certificate is None or refined.certificate.verdict is Verdict.SECOND_ORDER_STATIONARY:
@@ -119,6 +153,8 @@ def _finish(stages: Stages, first: OptimizeResult) -> OptimizeResult:
         end = stages.solve(
             refined.run.x, min(stages.steps_left, _LONG_TRIAL_STEPS if stages.constraints else _TRIAL_STEPS)
         )
+    if end.ending is Ending.CONVERGED and not _is_false(refined) and _is_higher(stages, end, first):
+        return first  # the barrier has led into another basin
     if end.ending in _ENDED:
         return stages.describe(end)
     if not (_is_lower(stages, end, first) or _is_false(refined)):
@@ -127,11 +163,14 @@ def _finish(stages: Stages, first: OptimizeResult) -> OptimizeResult:
         end = stages.search_kinks(end, stages.steps_left)
     elif end.ending is Ending.STEP_LIMIT and stages.steps_left and _is_lower(stages, end, first, _REFUTING):
         end = stages.solve(end.run.x, min(stages.steps_left, _FURTHER_STEPS))
+    if end.ending is Ending.STEP_LIMIT and stages.steps_left:  # that of the trial, which the caller cannot raise
+        status = dataclasses.replace(end.run.status, code=np.int32(Ending.UNCERTIFIED))
+        end = end._replace(run=end.run._replace(status=status))
     result = stages.describe(end)
     certificate = end.certificate
     if certificate is not None and end.ending in (Ending.UNCERTIFIED, Ending.STEP_LIMIT) and not _is_false(end):
         is_falling = certificate.verdict is Verdict.NOT_STATIONARY and _is_lower(stages, end, first, _REFUTING)
-        if not is_falling:  # a better point does not turn the success into a failure
+        if not (is_falling or _is_on_plateau(refined)):  # a better point does not turn the success into a failure
             result.update(ending=Ending.CONVERGED, message=f"{first.message}; then {result.message}")
     return result
 

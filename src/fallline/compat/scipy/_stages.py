@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 import jax
 import numpy as np
 from numpy.typing import ArrayLike
+from scipy import sparse
 from scipy.optimize import Bounds, OptimizeResult, OptimizeWarning
 from scipy.optimize import minimize as scipy_minimize  # bound here, so that ours can be put in its place
 
@@ -18,6 +19,7 @@ from ..._engine.certificate.examine import examine
 from ..._engine.certificate.limits import Limits
 from ..._engine.constrained.multipliers import estimate_multipliers
 from ..._engine.loop import run_on_host
+from ..._engine.problem.active_set import ActiveSet
 from ..._engine.problem.differences import Numerical
 from ..._engine.problem.objectives import Scalar
 from ..._engine.problem.problem import HostProblem
@@ -145,6 +147,15 @@ class Stages:
 
     # ---- SciPy's method ----------------------------------------------------------------------------
 
+    @property
+    def takes_scipys_differences(self) -> bool:
+        """Whether SciPy's method needs a gradient and has none."""
+        return not (self.name in _WITHOUT_DERIVATIVES or callable(self._jac) or self.functions[1].function)
+
+    def measure_gradients(self) -> None:
+        """Give SciPy's method differences whose steps suit the function's precision."""
+        self._jac = lambda x: self.problem.objective.gradient(np.array(x, float)).copy()
+
     def run_scipy(self, x: np.ndarray) -> OptimizeResult | None:
         """The result of the named method; None if it cannot take the problem, or breaks down on the way."""
         if (self.constraints and self.name not in _WITH_CONSTRAINTS) or (self.bounds and self.name not in _WITH_BOUNDS):
@@ -219,9 +230,23 @@ class Stages:
 
     def _describe_iterate(self, x: np.ndarray, value: float) -> dict[str, object]:
         fields = {"fun": self.problem.objective.value(x) if np.isnan(value) else value, "nfev": self.functions[0].calls}
+        if self.name == "cobyla":
+            constraints = self.problem.constraints
+            return {**fields, "maxcv": 0.0 if constraints is None else float(np.max(np.abs(constraints.excess(x))))}
         if self.name != "trust-constr":
             return {**fields}
-        return {**self.last, **fields, **describe_point(self.problem, x, self._multipliers(x), None, self.name)}
+        return {**self.last, **fields, **self._describe_point(self.problem, x, self._multipliers(x), None)}
+
+    def _describe_point(
+        self, problem: HostProblem, x: np.ndarray, multipliers: np.ndarray | None, model: ActiveSet | None
+    ) -> dict[str, object]:
+        """The fields at a point. The Jacobians of trust-constr are sparse if SciPy's have been."""
+        fields = describe_point(problem, x, multipliers, model, self.name)
+        before = self.last.get("jac")
+        after = fields["jac"]
+        if isinstance(before, list) and isinstance(after, list) and any(map(sparse.issparse, before)):
+            fields["jac"] = [sparse.csr_array(block) for block in after]
+        return fields
 
     def _multipliers(self, x: np.ndarray) -> np.ndarray | None:
         return self.problem.constraints and estimate_multipliers(self.problem, x, LOWER)
@@ -230,15 +255,20 @@ class Stages:
         """The certified end of at most so many Newton steps from near a minimum; by `FixedSteps` if it `is_quick`."""
         problem = self.problem
         function = problem.objective.function
+        fixed = None
         if is_quick and isinstance(function, Numerical) and function.is_approximate:
-            problem = dataclasses.replace(problem, objective=Scalar(FixedSteps(function)))
+            fixed = FixedSteps(function)
+            problem = dataclasses.replace(problem, objective=Scalar(fixed))
         solver = DefaultSolver(problem)
         run = run_on_host(
             "Newton", refine_by_newton, problem, problem.inside(x), steps, solver.options, self._each_step
         )
         # Whether a flat end is a plateau depends on where the whole run began.
         run = run._replace(start=self.start, first_value=self.functions[0].first_value)
-        return dataclasses.replace(solver, steps=run.steps).finish(run)
+        end = dataclasses.replace(solver, steps=run.steps).finish(run)
+        if fixed is not None and fixed.is_blind and end.ending is Ending.CONVERGED:
+            return self.refine(end.run.x, min(steps, self.steps_left))
+        return end
 
     def search_kinks(self, end: Solved, steps: int) -> Solved:
         """The end after at most so many steps of the search across kinks."""
@@ -255,7 +285,7 @@ class Stages:
         run = solved.run
         result = OptimizeResult(self.last, x=run.x, fun=run.value, certificate=solved.certificate, ending=solved.ending)
         problem = self.problem if solved.model is None else solved.model.problem
-        result.update(describe_point(problem, run.x, run.multipliers, solved.model, self.name))
+        result.update(self._describe_point(problem, run.x, run.multipliers, solved.model))
         solution = solution_of(DefaultSolver(problem), solved)
         result.message = message(dataclasses.replace(solution, steps=np.int32(self.steps)))
         if "hess" in result and isinstance(self.functions[2], Products):

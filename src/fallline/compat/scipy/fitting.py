@@ -38,6 +38,7 @@ __all__ = ["curve_fit", "least_squares"]
 
 _METHODS = ("trf", "dogbox", "lm")
 _OF_LEASTSQ = ("epsfcn", "factor", "diag", "col_deriv", "Dfun")  # the options that `curve_fit` passes to MINPACK
+_MIN_SIGMA = np.finfo(float).tiny  # the reciprocal of a smaller number overflows
 
 
 def least_squares(
@@ -89,6 +90,10 @@ def least_squares(
     with jax.enable_x64(True):  # the functions may use JAX
         problem = _problem(Counted(residuals, tuple(args)), x, given, bounds, _loss(loss, f_scale), jac_sparsity)
         result = _solved(problem, max_nfev, callback, method, Tolerances(ftol, xtol, gtol))[0]
+    if jac_sparsity is not None and not callable(jac):
+        from scipy import sparse
+
+        result.jac = sparse.csr_array(result.jac)
     if verbose:
         print(result.message)
     return result
@@ -313,7 +318,7 @@ def _default_start(f: Callable[..., Any], bounds: Any) -> np.ndarray:
 
 
 def _data(
-    xdata: Any, ydata: Any, sigma: Any, check_finite: bool | None, nan_policy: str | None
+    xdata: Any, ydata: Any, errors: Any, check_finite: bool | None, nan_policy: str | None
 ) -> tuple[Any, Any, Any]:
     """The data as arrays, without the points that are left out. Other objects than arrays stay `xdata` as they are."""
     if nan_policy not in (None, "raise", "omit"):
@@ -326,7 +331,7 @@ def _data(
     y = np.asarray(ydata, complex if np.iscomplexobj(ydata) else float)
     if not y.size:
         raise InputError("ydata", "no numbers", "some: `ydata` must not be empty!")
-    sigma = None if sigma is None else np.asarray(sigma, float)
+    sigma = None if errors is None else np.asarray(errors, float)
     if sigma is not None and sigma.size == 1:
         sigma = sigma.reshape(())
     elif sigma is not None and sigma.shape not in ((y.size,), (y.size, y.size)):
@@ -342,11 +347,13 @@ def _data(
             raise InputError(name, "NaN or infinity", "finite numbers, or nan_policy='omit'")
         if bad.any():
             missing = missing | bad.any(axis=tuple(range(bad.ndim - 1)))
+    if np.ma.isMaskedArray(errors) and errors.shape == missing.shape:
+        missing = missing | np.ma.getmaskarray(errors)
     if missing.any():
         x, y = x[..., ~missing], y[..., ~missing]
         sigma = sigma if sigma is None or not sigma.ndim else sigma[np.ix_(*[~missing] * sigma.ndim)]
-    if sigma is not None and sigma.ndim < 2 and not np.all(np.abs(sigma) > 0):
-        place = int(np.argmin(np.abs(sigma) > 0))
+    if sigma is not None and sigma.ndim < 2 and not np.all(np.abs(sigma) >= _MIN_SIGMA):
+        place = int(np.argmin(np.abs(sigma) >= _MIN_SIGMA))
         got = (
             f"{sigma.flat[place]:g}"
             + f" at point {np.flatnonzero(~missing)[place] if missing.any() else place}" * sigma.ndim
