@@ -170,7 +170,8 @@ def _finish(stages: Stages, first: OptimizeResult, refined: Solved) -> OptimizeR
     certificate = end.certificate
     if certificate is not None and end.ending in (Ending.UNCERTIFIED, Ending.STEP_LIMIT) and not _is_false(end):
         is_falling = certificate.verdict is Verdict.NOT_STATIONARY and _is_lower(stages, end, first, _REFUTING)
-        if not (is_falling or _is_on_plateau(refined)):  # a better point does not turn the success into a failure
+        is_void = _is_on_plateau(refined) and certificate.verdict is not Verdict.SECOND_ORDER_STATIONARY
+        if not (is_falling or is_void):  # a better point does not turn the success into a failure
             result.update(ending=Ending.CONVERGED, message=f"{first.message}; then {result.message}")
     return result
 
