@@ -12,7 +12,7 @@ BIN    := .venv/bin
 SHELL  := /bin/bash
 # A Ctrl-C in the middle of an installation must not leave a stamp behind.
 .DELETE_ON_ERROR:
-.PHONY: help demo test test-slow test-all test-torch test-tracing check lint types contracts docs tables bench clean \
+.PHONY: help demo test test-slow test-all test-torch test-tracing check lint types contracts docs outputs tables bench clean \
         release-check docs-executed claims evidence evidence-check test-oldest test-newest
 .DEFAULT_GOAL := help
 
@@ -107,6 +107,9 @@ docs: .venv/docs.stamp  ## The documentation, without running its examples, into
 tables: .venv/library.stamp  ## Rewrite the tables and pictures in docs/ from the results of benchmarks and claims
 	@$(BIN)/python docs/generated_tables.py
 	@$(BIN)/python docs/pictures.py
+
+outputs: .venv/docs.stamp  ## Run the guides' examples, and rewrite the outputs and plots stored with them; PAGES="fitting" for some
+	@$(BIN)/python docs/outputs.py $(PAGES)
 
 # ---- what must hold before a release ----------------------------------------------------------
 

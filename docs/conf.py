@@ -14,6 +14,7 @@ import fallline
 
 sys.path.insert(0, str(Path(__file__).parent))
 import generated_tables
+import outputs
 import pages
 
 project = "fallline"
@@ -31,9 +32,10 @@ pygments_style = "friendly"
 
 myst_enable_extensions = ["deflist"]  # no dollars: formulas are Unicode, as in the docstrings
 myst_heading_anchors = 3
-nb_execution_mode = "cache"  # in docs/_build
+nb_execution_mode = "cache"
+nb_execution_cache_path = str(outputs.CACHE)
 nb_execution_raise_on_error = True
-nb_execution_timeout = 300  # a cell starts processes, and machines may be busy
+nb_execution_timeout = outputs.SECONDS_PER_CELL
 bibtex_bibfiles = ["references.bib"]
 
 autodoc_member_order = "bysource"
@@ -103,8 +105,10 @@ def as_markdown(app, what, name, obj, options, lines):
 
 
 def fill(app, docname, source):
-    """Put what is drawn from the package in its places, and remember the text."""
-    source[0] = app.env.metadata[docname]["filled"] = pages.filled(source[0])
+    """Put what is drawn from the package in its places, and remember it. Fresh outputs replace the stored ones."""
+    text = pages.filled(source[0])
+    app.env.metadata[docname]["filled"] = text
+    source[0] = text if app.config.nb_execution_mode == "off" else outputs.remove_stored(text)
 
 
 def refilled(app, env, added, changed, removed):
