@@ -54,8 +54,9 @@ class Problem(eqx.Module):
 
     `measures` names the metrics, real scalars by which a point is judged, and `measure` computes them. Records,
     progress, stopping rules and the tests for stalled and diverged runs use them; races compare the first one, where
-    lower is better. `measuring` has the oracle calls of one `measure`. A problem without gradients has the measures
-    `("value",)`; one with constraints may add `"infeasibility"`.
+    lower is better. `measuring` has the oracle calls of one `measure`. A problem without gradients has the `oracles`
+    `frozenset({"value"})`, the measures `("value",)` and the `measuring` `Calls(value=1)`; one with constraints may add
+    the measure `"infeasibility"`. `prices` has the cost weight of each oracle.
     """
 
     oracles: ClassVar[frozenset[str]] = frozenset({"value", "gradient", "hvp"})

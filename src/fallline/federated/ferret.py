@@ -283,6 +283,10 @@ def ferret(
     - `dense`: whether every direction has all coordinates of its block, as in the paper.
     - `step_size`, `options`: as for `fed_avg`.
 
+    A client downloads the updates of all rounds since its last one. It gets the model instead when that is shorter, and
+    with `momentum` in all later rounds too. `state.bytes_up` and `state.bytes_down` leave out the model that a node
+    gets on joining and at the end.
+
     **Returns:** a method for `train`, or a solver of `Clients` for `minimize`.
 
     **Raises:** `InputError` for a number out of range; and when a run begins, for fewer directions than blocks.
