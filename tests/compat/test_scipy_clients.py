@@ -226,3 +226,25 @@ def test_a_certificate_takes_three_hessians():
     given = {"fun": lambda x: bowl(x)[0], "x0": np.zeros(30), "jac": lambda x: bowl(x)[1], "method": "BFGS"}
     result = fs.minimize(**given)
     assert result.certificate.is_minimum and result.njev < so.minimize(**given).njev + 3 * 30 + 10
+
+
+def make_squared_hinge(seed, scale=1.0, unit=1.0):
+    """A function that is 0 on a polytope, at whose edge differences see a slope; and a start outside."""
+    rng = np.random.default_rng(seed)
+    rows = rng.normal(size=(20, 8))
+    return lambda x: scale * np.sum(np.maximum(rows @ (x / unit) - 3, 0) ** 2), unit * rng.uniform(0.5, 2, 8)
+
+
+@pytest.mark.parametrize("method", [None, "BFGS", "SLSQP"])
+@pytest.mark.parametrize("seed", [0, 2, 3])  # with 1 the start is inside
+def test_a_hinge_loss_that_has_fallen_to_zero_is_a_success(seed, method):
+    result = fs.minimize(*make_squared_hinge(seed), method=method)
+    assert result.success
+    assert result.fun == pytest.approx(0, abs=1e-9)
+
+
+def test_a_slope_of_differences_over_no_curvature_promises_no_decrease():
+    limit = {"type": "ineq", "fun": lambda x: 8 - x.sum() / 1e-3}
+    result = fs.minimize(*make_squared_hinge(0, 1e6, 1e-3), constraints=limit)
+    assert result.fun == pytest.approx(0, abs=1e-9)
+    assert "can still fall" not in result.message

@@ -284,6 +284,12 @@ class _FactorizationEvidence(Evidence):
             if not (is_open and self._find_lower_value([change / longest], self.tolerance)):
                 return None
             gain = self.facts["decrease"]
+        elif is_by_differences and not self._least_curvature and change.any():
+            # An inexact slope over no curvature promises any gain. Only a measured one counts.
+            if not self._find_lower_value([change / np.max(np.abs(change) / sizes_of(self.model.x))], self.tolerance):
+                reason = "differences show a slope, but no value along it is lower: a kink, or the edge of a plateau"
+                return Finding(Verdict.INCONCLUSIVE, reason)
+            gain = self.facts["decrease"]
         return Finding(Verdict.NOT_STATIONARY, f"the value can still fall by {gain:.1e}: keep minimizing")
 
     def meets_lower_bound(self) -> bool:

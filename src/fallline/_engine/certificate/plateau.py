@@ -14,6 +14,7 @@ __all__ = ["PLATEAU", "name_discontinuity", "off_plateau"]
 
 PLATEAU = "the objective is constant around this point, a plateau: start where it has a slope"
 
+_EDGE_OF_ZEROS = "the value has fallen to 0 and no lower one was found, but the edge of this plateau may be a kink"
 _NEAR = 1e-3  # relative distance over which a plateau is level; a minimum as flat as x⁴ + 1 is not
 _JUMP_DISTANCES = (1e-4, 1e-6, 1e-8)  # relative; across a jump the value changes by the same amount at each
 _DISTANCES = (0.1, 0.3, 1.0, 3.0, 10.0, 30.0)  # of the search for its edge, relative to each variable's size
@@ -72,6 +73,8 @@ def off_plateau(
     seeks_feasibility = problem.constraints is not None and np.all(changes <= level)
     if seeks_feasibility and value != 0 and start is not None:
         seeks_feasibility = problem.infeasibility(start) > certificate.tolerance
+    if not has_lower and value == 0 < first_value and certificate.reason == PLATEAU:
+        return dataclasses.replace(certificate, reason=_EDGE_OF_ZEROS)
     if not has_lower and (value == 0 < first_value or seeks_feasibility):
         return certificate
     found = dataclasses.replace(certificate, verdict=Verdict.INCONCLUSIVE, reason=PLATEAU)
