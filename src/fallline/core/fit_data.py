@@ -50,9 +50,11 @@ def as_days(value: Any, origin: np.datetime64 | None = None) -> tuple[np.ndarray
 
         array = np.asarray(pd.to_datetime(array.ravel(), utc=True).tz_localize(None)).reshape(array.shape)
     if array.dtype.kind == "M":
-        array = array.astype("datetime64[us]")
-        origin = np.nanmin(array) if origin is None else origin
-        array = array - origin
+        whole = array.astype("datetime64[us]")  # in nanoseconds, a difference of three centuries would overflow
+        origin = np.nanmin(whole) if origin is None else origin
+        microseconds_per_day = np.timedelta64(1, "D") / np.timedelta64(1, "us")
+        rest = (array - whole) / np.timedelta64(1, "us") / microseconds_per_day
+        return (whole - origin) / np.timedelta64(1, "D") + rest, origin
     return (array / np.timedelta64(1, "D"), origin) if array.dtype.kind == "m" else None
 
 
