@@ -101,6 +101,19 @@ def train(
     - `options`: `stop`, `record`, `every` (10 by default), `callback`, `checkpoint`, `progress`, `seconds`, as for
       `minimize`.
 
+    **With a PyTorch module:**
+    - A batch whose labels are all −100 takes its step with a zero gradient, and counts in no loss. A client with only
+      such batches is left out of the round.
+    - Shuffling and dropout follow `key`, and leave the global generators unchanged.
+    - Steps and messages of 16-bit parameters are in float32.
+    - Running statistics are computed for the final model, on up to 32 batches of a client. Other buffers keep their
+      values.
+    - Training losses use a round's number of batches, or at least 200 for a small model on arrays.
+    - On resuming, and in every round on Flower, a loader with a state continues from it. Any other is read again up to
+      its position; a `DataLoader` with a length and no `generator` repeats only its present pass. Loaders that share a
+      `generator` resume with other shuffles. A checkpoint refuses loaders of other lengths, and another loss on the
+      same first batch.
+
     **Returns:** a `Trained`; print it. A server leaves out a client whose data or replies are not finite, and a warning
     names it. Without a server such data are rejected, and such a reply ends the run as diverged.
 

@@ -133,6 +133,16 @@ def fit(
     - `steps`: the step limit; `progress`: a bar on stderr, by default in a terminal or a notebook.
     - `seconds`: a time limit, after which the best fit so far is returned with the status "budget".
 
+    **Tests of the residuals:** a search starts, and a fit that stays poor gets a warning, where
+    - the objective is above that of the best constant;
+    - with `absolute_sigma` or counts, the reduced χ² is above 1.5, with a probability below 10⁻⁴;
+    - the residuals are correlated, by von Neumann's ratio along each of up to three inputs; for up to 21 points and R²
+      < 0.99, also by the Durbin–Watson test;
+    - they have one sign, by the largest sum over a window, or oscillate, by the largest peak of the periodogram.
+
+    The last two need 8 points, allow for noise that varies along the input, and ignore rounding and the order of
+    replicates. White noise starts a search in about one fit of 200, and gets a warning in fewer than one of 1,000.
+
     **Returns:** a `Fit`; for several independent data sets `Fits`, in which each has its own status.
 
     **Raises:** `InputError` where an argument cannot be used.

@@ -120,6 +120,18 @@ def minimize(
 
     Derivatives with respect to `args` pass through the default solver, by the implicit function theorem.
 
+    **Final tests:** with a `solver` and `stop="auto"`, the last point of a small problem gets two more tests.
+    - A Newton test follows a stalled run on a smooth problem of up to 100 variables. If the Hessian is positive
+      definite and a Newton step gains only rounding errors, the status becomes *converged*.
+    - A direct search follows a run of up to 12 (upper-level) variables that stalled, or reached a limit of at least 500
+      steps. It sets `success`, but not the status, if it gains less than 3% of both the value and its total decrease.
+      The gain must also be small beside the noise or the progress of the run's second half. The test fails at a minimum
+      of 0 and, without constraints, where a direction is flat. It takes up to a few thousand values, which `calls` does
+      not count.
+
+    Each test compiles once. Neither runs inside `jit`, for NumPy functions or noisy simulators, or under constraints
+    other than a simulator's set and the linear ones of a `CoupledBilevel`.
+
     **Returns:** a `Solution`. With the default solver it has a `certificate`, and for `Residuals` or a negative
     log-likelihood the `uncertainty` of the parameters; both are None inside `jit` and `vmap`. A diverging run stops at
     the step where a metric is no longer finite, and returns the point before it (inside `jit`: the last point known to

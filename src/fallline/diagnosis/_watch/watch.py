@@ -183,6 +183,19 @@ def watch(
     - `model`, `optimizer`: a `torch.nn.Module` and a `torch.optim.Optimizer`, or lists of them. By default, all.
     - `log`: called once with each `Finding`, when it appears. By default it is written to stderr; None for silence.
 
+    **Limits:**
+    - It runs a model up to five more times at the start, and three times whenever the number of passes doubles. Hooks
+      see these runs. Reading the loss waits for a GPU once in each backward pass.
+    - After such runs, it and `Monitor` restore tensors, generators, containers, attributes, variables and NumPy arrays
+      of up to 4,096 entries, so results stay bitwise identical. Iterators, files and other libraries' objects are not
+      restored, and another thread's additions to a list within the model's reach are lost. Both skip a check that
+      fails, with one warning.
+    - It follows one thread of one process and does not communicate, so it may run on any ranks. It does not look inside
+      compiled code or rerun a sharded model. With alternating optimizers, it judges neither label order nor the loss
+      curve.
+    - `autograd.grad` counts as a backward pass only in a loop without `backward` or `create_graph`. Manual clipping is
+      seen only if it has an effect in the first eight steps.
+
     **Returns:** a `Watch`, which begins at `with` or at its `start()`.
 
     **Raises:** `InputError` for a model or an optimizer of another library. For JAX use `diagnose` and `Monitor`.
