@@ -248,3 +248,14 @@ def test_a_slope_of_differences_over_no_curvature_promises_no_decrease():
     result = fs.minimize(*make_squared_hinge(0, 1e6, 1e-3), constraints=limit)
     assert result.fun == pytest.approx(0, abs=1e-9)
     assert "can still fall" not in result.message
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_success_of_scipy_does_not_confirm_a_point_in_a_falling_valley_of_cusps(seed):
+    """The minima lie where the circles of cusps cross the negative diagonal."""
+
+    def rings(x):
+        return np.sqrt(abs(np.sin(np.hypot(*x)))) + 0.01 * (x[0] + x[1])
+
+    result = fs.minimize(rings, np.random.default_rng(seed).uniform(2, 9, 2), bounds=[(-10, 10)] * 2)
+    assert not result.success or result.x[0] == pytest.approx(result.x[1], abs=0.1)

@@ -1,8 +1,10 @@
-"""Cheap steps from the point at which one of SciPy's methods has stopped: to full precision, or out of a saddle."""
+"""Cheap steps from the point at which one of SciPy's methods has stopped: to full precision, or to a lower point."""
 
 from __future__ import annotations
 
 import numpy as np
+from scipy.optimize import Bounds
+from scipy.optimize import minimize as scipy_minimize  # bound here, so that ours can be put in its place
 
 from ..._engine.certificate.rule import default_tolerance
 from ..._engine.constrained.multipliers import estimate_multipliers, onto_bounds
@@ -10,7 +12,7 @@ from ..._engine.loop import IterationMonitor
 from ..._engine.problem.active_set import ActiveSet, sizes_of
 from ..._engine.problem.problem import HostProblem
 
-__all__ = ["find_escape", "refine_by_newton"]
+__all__ = ["find_escape", "refine_by_newton", "search_by_simplex"]
 
 _NEWTON_STEPS = 3  # from two correct digits, quadratic convergence needs no more
 _MAX_STEP = 0.05  # relative to each variable's size; a longer step needs a trust region
@@ -20,6 +22,8 @@ _FLAT = 1e-6  # relative curvature that second differences cannot tell from 0
 _PRODUCT_STEP = 1e-3  # relative; long enough for gradients in float32 or by forward differences
 _FORWARD_STEP = 2.0**-26  # √ε
 _DEPTH = 1e-3  # of a saddle, relative to the value; the loss of a network has shallower ones nearly everywhere
+_SIMPLEX = 1e-6  # relative edge at the start; on a longer one a curved valley of kinks is not straight
+_SIMPLEX_CALLS = 200  # for each variable, Nelder–Mead's own limit
 
 
 def refine_by_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> np.ndarray | None:
@@ -98,3 +102,12 @@ def find_escape(problem: HostProblem, x: np.ndarray, products: int) -> np.ndarra
         if np.mean(values) < value - least_decrease:
             return points[int(np.argmin(values))]
     return None
+
+
+def search_by_simplex(problem: HostProblem, x: np.ndarray) -> float:
+    """The lowest value that Nelder–Mead finds from a small simplex. It follows kinks on which gradients mislead."""
+    inward = np.where(problem.upper - x >= x - problem.lower, 1, -1)
+    simplex = np.vstack([x, x + np.diag(_SIMPLEX * sizes_of(x) * inward)])
+    options = {"initial_simplex": simplex, "maxfev": _SIMPLEX_CALLS * len(x), "xatol": 0, "fatol": 0}
+    bounds = Bounds(problem.lower, problem.upper)  # pyright: ignore[reportArgumentType]
+    return scipy_minimize(problem.objective.value, x, method="Nelder-Mead", bounds=bounds, options=options).fun

@@ -12,7 +12,7 @@ from ..._engine.solver import LOWER, Solved
 from ...core.certificate import Verdict
 from ...core.errors import InputError
 from ...core.status import Ending
-from ._near_end import find_escape
+from ._near_end import find_escape, search_by_simplex
 from ._stages import Stages
 from .arguments import Exhausted
 
@@ -27,6 +27,7 @@ _TRIAL_STEPS = 10  # of the default solver, within which a false success shows a
 _LONG_TRIAL_STEPS = 60  # the same under constraints or on a kink, where the solver first moves away from the point
 _FURTHER_STEPS = 200  # after a false success; Newton's method needs more only on its way to infinity
 _BETTER = 1e-4  # relative decrease for which SciPy's point is left; its default tolerances leave up to 1e-6
+_LEFT_ON_KINKS = 1e-9  # share of the whole decrease that the search across kinks leaves at a minimum of value 0
 _REFUTING = 1e-2  # relative decrease that no tolerance explains
 _ENDED = (Ending.CONVERGED, Ending.INTERRUPTED)
 
@@ -53,9 +54,11 @@ def _seek_confirmation(stages: Stages, end: Solved) -> OptimizeResult:
     other = stages.run_scipy(stages.start)
     if other is None or not other.success or _is_lower(stages, end, other):
         return stages.describe(end)
-    if other.fun < end.run.value - _BETTER * abs(other.fun):
-        return other
-    return OptimizeResult(stages.describe(end), ending=Ending.CONVERGED, message=other.message)
+    better = other if other.fun < end.run.value - _BETTER * abs(other.fun) else stages.describe(end)
+    least = better.fun - max(LOWER * abs(better.fun), _LEFT_ON_KINKS * _measure_size(stages, better))
+    if not stages.constraints and search_by_simplex(stages.problem, better.x) < least:
+        return OptimizeResult(better, ending=Ending.UNCERTIFIED, message="uncertified: the value falls along a kink")
+    return OptimizeResult(better, ending=Ending.CONVERGED, message=other.message)
 
 
 def _is_lower(stages: Stages, end: Solved, other: OptimizeResult, margin: float = _BETTER) -> bool:
