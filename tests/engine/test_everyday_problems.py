@@ -11,6 +11,8 @@ from scipy import optimize, special, stats
 import fallline as fl
 import fallline.compat.scipy as fs
 from fallline._engine.problem import conversion
+from fallline._engine.problem.specification import ProblemSpec, hosted
+from fallline._engine.solver import DefaultSolver
 
 
 def test_nonnegative_factorization_does_not_stall():
@@ -194,3 +196,15 @@ def test_the_minima_of_a_cluster_are_listed_up_to_its_symmetries():
 def test_a_fit_to_durations_says_its_unit(form):
     found = fl.fit(lambda x, rate: rate * x, form(np.arange(4).astype("timedelta64[h]")), [0, 1.2, 1.9, 3], [1])
     assert found.values == pytest.approx([24]) and "x counts days" in str(found)
+
+
+def test_differences_at_a_minimum_do_not_take_their_steps_from_a_distant_point():
+    t = np.linspace(180, 275, 30)
+    y = 2 * np.exp(0.02 * t) + np.cos(7 * t)
+    fit = fl.Residuals(lambda p, t: p[0] * np.exp(np.asarray(p[1]) * t), t, y)
+    start = np.array([2.0, 0.02])
+    with hosted(ProblemSpec(fit, start)) as problem:
+        solver = DefaultSolver(problem)
+        run = solver.run(start, 100)
+        solver.run(np.array([2.0, 0.4]), 1)  # where rounding errors are 1e30
+        assert solver.certify(run).certificate.is_minimum

@@ -108,6 +108,7 @@ def _exceeds_budget(problem: HostProblem, limits: Limits, clock: float) -> bool:
 
 def _by_factorization(problem: HostProblem, x: np.ndarray, multipliers: np.ndarray | None, limits: Limits) -> Examined:
     with np.errstate(all="ignore"):
+        problem.objective.function.noise(x)  # it sets the steps of differences, and may be that of another run's end
         if problem.constraints is not None and multipliers is None:
             x = onto_bounds(problem, x)
             multipliers = estimate_multipliers(problem, x, limits.tolerance_in(problem.dtype))

@@ -87,6 +87,7 @@ def trust_region_on_host(problem: HostProblem, x: np.ndarray, monitor: Iteration
 
 def _first_iterate(oracle: _HostOracle, box: Box, x: np.ndarray, monitor: IterationMonitor) -> Iterate | None:
     """The iterate before a first step; None if the monitor ends the run there."""
+    oracle.objective.function.noise(x)  # it sets the steps of differences, and may be that of another run's end
     value, gradient = oracle.first_order(x, np.inf)
     norm = np.linalg.norm(box.free_part(x, gradient))
     if monitor.step < 0 and monitor(x, value, norm, radius=0.0, is_new=True, first_value=value, first_gradient=norm):
