@@ -15,7 +15,7 @@ import jax.numpy as jnp
 from jaxtyping import Array, Bool, Float, Int
 
 from ..parts._lbfgs import Memory
-from ..parts._wolfe import Scalar, search_wolfe
+from ..parts._wolfe import Scalar, Search, start_search, try_length
 
 __all__ = ["Memory", "Run", "begun", "descended", "lowest"]
 
@@ -62,24 +62,31 @@ def descended(fn: Callable[[Array], tuple[Array, Array]], start: Run, tolerance:
     """The run of `lowest`, continued until it ends or has taken `steps` in all."""
     rounding = 4 * float(jnp.finfo(start.x.dtype).eps)
 
-    def attempt(now: Run) -> Run:
+    # One loop takes trials and steps. With an inner loop, each step of a `vmap` would wait for its longest search.
+    def attempt(state: tuple[Run, Search]) -> tuple[Run, Search]:
+        now, search = state
+
         def evaluate(length: Scalar) -> tuple[tuple[Array, ...], Array, Array]:
             step = now.direction * length
             value, gradient = fn(now.x + step)
             return (now.x + step, value, gradient, jnp.vdot(gradient, step)), value, jnp.vdot(now.gradient, step)
 
-        (there, value, gradient), is_found = search_wolfe(
-            now[:3], now.value, evaluate, lambda trial: (trial[:3], trial[3]), trials=_TRIALS, rounding=rounding
+        search = try_length(
+            search, now.value, evaluate, lambda trial: (trial[:3], trial[3]), trials=_TRIALS, rounding=rounding
         )
+        there, value, gradient = search.point
         memory = now.memory.add(there - now.x, gradient - now.gradient)
         is_time = now.steps % _OFTEN == 0
         is_stuck = is_time & (now.mark - value < _LEAST) & (jnp.sum(jnp.abs(gradient)) > _STEEP)
         mark = jnp.where(is_time, value, now.mark)
         moved = Run(there, value, gradient, memory, -memory.times(gradient), now.steps + 1, mark, is_stuck)
-        return jax.tree.map(lambda a, b: jnp.where(is_found, a, b), moved, now._replace(is_stuck=True))
+        stayed = now._replace(is_stuck=search.trials >= _TRIALS)
+        following = moved, start_search(moved[:3], value)
+        return jax.tree.map(lambda a, b: jnp.where(search.is_found, a, b), following, (stayed, search))
 
-    def goes_on(now: Run) -> Array:
+    def goes_on(state: tuple[Run, Search]) -> Array:
+        now = state[0]
         is_done = (now.steps > 0) & (jnp.sum(jnp.abs(now.gradient)) <= tolerance)
         return ~is_done & (now.steps <= steps) & ~now.is_stuck
 
-    return jax.lax.while_loop(goes_on, attempt, start)
+    return jax.lax.while_loop(goes_on, attempt, (start, start_search(start[:3], start.value)))[0]
