@@ -126,6 +126,10 @@ CASES = {
         [LOW],
     ),
     "large weights that are better than small ones": ({"size": 20, "remedies": {RESCALED: 0.6}}, []),
+    "large weights that learn, and a higher rate does as well within the errors": (
+        {"losses": (0.7, 0.45, 0.65, 0.45, 0.101), "size": 13, "remedies": {RESCALED: 0.1}},
+        [],
+    ),
     "weights made large by the steps": ({"losses": JUMPY, "size": 9, "moved": 2, "remedies": {RESCALED: 0.2}}, [HIGH]),
     "idle layers that matter": ({"idle": True, "remedies": {UPDATED: 0.3}}, ["no update"]),
     "idle layers that do not": ({"idle": True, "remedies": {UPDATED: 0.4}}, []),
@@ -232,3 +236,11 @@ def test_a_sentence_has_the_gain_that_was_measured_or_what_was_ruled_out():
 def test_the_new_bias_of_a_convolution_is_zero():
     new = renewed(training(), np.ones(90, bool))
     assert not new[80:].any() and new[:80].std() == pytest.approx(0.5, rel=0.25)
+
+
+def test_new_weights_that_lead_within_their_error_do_not_blame_the_start():
+    found = diagnosis((0.8, 0.8, 0.8, 0.8, 0.9), FRESH)
+    uncertain = dataclasses.replace(found.revived[AS_IT_IS], loss=Estimate(0.5, 0.25))
+    blurred = dataclasses.replace(found, revived={**found.revived, AS_IT_IS: uncertain})
+    assert [finding.name for finding in findings(found, training())] == [START]
+    assert START not in [finding.name for finding in findings(blurred, training())]

@@ -86,11 +86,20 @@ def causes(found: Diagnosis, training: Training) -> list[Finding]:
     harm = large + decayed if is_damaged else decayed + large
     small = [] if large else slow(found)  # what large steps have damaged, larger ones may move faster: no advice
     # Before a normalization, smaller weights only act as a higher rate. That remedy keeps pretrained weights.
-    if start and small and found.trials[FASTER].loss.value <= found.trials[RESCALED].loss.value:
+    if start and (small or is_learning(found)) and _is_rate_as_good(found):
         start = []
     if small and (unmoved := _unmoved(found, training)):  # any rate looks low to a model that has not begun
         small = unmoved
     return [*first, *_no_update(found, training), *start, *harm, *small, *_saddle(found, training)]
+
+
+def _is_rate_as_good(found: Diagnosis) -> bool:
+    """Whether ten times the rate ends as low as rescaled weights do, within the errors of the two trials."""
+    if FASTER not in found.trials:
+        return False
+    faster = found.trials[FASTER].loss
+    rescaled = found.trials[RESCALED].loss
+    return bool(faster.value - rescaled.value <= np.hypot(faster.error, rescaled.error) < np.inf)
 
 
 def _no_gradient(found: Diagnosis, training: Training) -> list[Finding]:
@@ -151,7 +160,7 @@ def _poor_start(found: Diagnosis, share: float) -> list[Finding]:
     if (trial := found.revived.get(AS_IT_IS)) is None or not learns(found, trial):
         return []
     lead, least = found.trials[AS_IT_IS].loss.value - trial.loss.value, share * scale_of(found)
-    if lead < least:
+    if lead < max(least, 2 * trial.loss.error):  # one lucky draw of new weights shows nothing
         return []
     said = f"after {found.steps} steps the loss is {found.trials[AS_IT_IS].loss}, and from new weights {trial.loss}"
     advice = "initialize it again; if it had learned before, look for the step at which the loss jumped"
