@@ -22,10 +22,12 @@ NOT_SHOWN = ("profile:", "curves:")  # titles of results that are not tables for
 # Tables of single cases, which stay in the result files.
 RAW = {
     "compat/scipy_tests": ("excluded",),
+    "core/everyday_tools": ("first data set",),
     "diagnosis/further_faults": ("faults",),
     "diagnosis/planted_faults_torch": ("verdicts",),
     "diagnosis/public_scripts": ("scripts",),
     "diagnosis/real_faults": ("fault",),
+    "solvers/cutest_inequalities": ("not solved",),
 }
 MARKED = re.compile(
     r"^<!-- (benchmark \S+|methods|evidence|standings) -->(?:.*?^<!-- end \1 -->)?", re.DOTALL | re.MULTILINE
