@@ -277,16 +277,16 @@ class _FactorizationEvidence(Evidence):
         # In a valley of zeros, the errors of differences promise a gain along the flat direction. Values decide there.
         is_in_noise = not self._least_curvature and abs(self.model.value) < self.problem.objective.noise(self.model.x)
         is_by_differences = self.problem.objective.gradient_error(self.model.x).any()
+        longest = float(np.max(np.abs(change) / sizes_of(self.model.x)))
         if not self._gain_counts() or (is_in_noise and is_by_differences):
             # Along a flat direction the gradient may gain far more than the shifted model promises.
-            longest = float(np.max(np.abs(change) / sizes_of(self.model.x)))
             is_open = not self._least_curvature and longest > 0 and not self.meets_lower_bound()
             if not (is_open and self._find_lower_value([change / longest], self.tolerance)):
                 return None
             gain = self.facts["decrease"]
         elif is_by_differences and not self._least_curvature and change.any():
             # An inexact slope over no curvature promises any gain. Only a measured one counts.
-            if not self._find_lower_value([change / np.max(np.abs(change) / sizes_of(self.model.x))], self.tolerance):
+            if not self._find_lower_value([change / longest], self.tolerance):
                 reason = "differences show a slope, but no value along it is lower: a kink, or the edge of a plateau"
                 return Finding(Verdict.INCONCLUSIVE, reason)
             gain = self.facts["decrease"]
