@@ -19,15 +19,23 @@ DOCS = Path(__file__).parent
 ROOT = DOCS.parent
 SUBPACKAGES = sorted({row.room for row in catalog().values()})
 NOT_SHOWN = ("profile:", "curves:")  # titles of results that are not tables for a reader
-# Tables of single cases, which stay in the result files.
+# Single cases and intermediate figures, which stay in the result files: names of tables, rows or columns.
+TRAINING_DETAILS = ("step sizes tried", "second, s", "peak GB")
 RAW = {
-    "compat/scipy_tests": ("excluded",),
+    "compat/scipy_clients": ("the tests that fail with ours",),
+    "compat/scipy_tests": ("excluded", "failing"),
     "core/everyday_tools": ("first data set",),
-    "diagnosis/further_faults": ("faults",),
+    "core/raw_units": SUBPACKAGES,
+    "descent/fashion_mnist": (*TRAINING_DETAILS, "loss"),
+    "diagnosis/further_faults": ("faults", "faults at the first count"),
     "diagnosis/planted_faults_torch": ("verdicts",),
     "diagnosis/public_scripts": ("scripts",),
     "diagnosis/real_faults": ("fault",),
-    "solvers/cutest_inequalities": ("not solved",),
+    "distributed/fashion_mnist": TRAINING_DETAILS,
+    "federated/fashion_mnist": TRAINING_DETAILS,
+    "networks/pretrained_pruning": ("GB before",),
+    "solvers/cutest_inequalities": ("not solved by fallline", "left out"),
+    "solvers/whole_calls": ("value / peer's", "steps", "verdict", "standard errors", "success", "largest difference"),
 }
 MARKED = re.compile(
     r"^<!-- (benchmark \S+|methods|evidence|standings) -->(?:.*?^<!-- end \1 -->)?", re.DOTALL | re.MULTILINE
@@ -74,11 +82,11 @@ def methods():
     """The methods of each subpackage, by the problem that one has."""
     for room in SUBPACKAGES:
         yield f"\n## {room.capitalize()}\n\n{getattr(fallline, room).__doc__}\n"
-        yield "\n| I have | method | call | standing | code checked against |\n|---|---|---|---|---|\n"
+        yield "\n| I have | method | call | standing |\n|---|---|---|---|\n"
         for row in catalog().values():
             if row.room == room:
                 link, call = f"[{row.title}]({source_file(row)})", f"`fl.{room}.{row.function}`"
-                cells = [row.have, link, call, standing(row) or row.use, row.checked_against]
+                cells = [row.have, link, call, standing(row) or row.use]
                 yield f"| {' | '.join(map(cell, cells))} |\n"
 
 
@@ -99,20 +107,22 @@ def evidence(link=source_file):
     labels = [str(label(row, stored[row.id])) for row in catalog().values()]
     counts = sorted(((labels.count(name), name) for name in set(labels)), reverse=True)
     yield f"\nOf {len(labels)} methods: {', '.join(f'{count} *{name}*' for count, name in counts)}.\n"
-    yield "\n| method | label | the paper's scale | our scale | other claims that did not hold | version |\n"
-    yield "|---|---|---|---|---|---|\n"
+    versions = sorted({found["versions"]["fallline"] for found in stored.values() if found})
+    yield f"Measured with fallline {' and '.join(versions)}.\n"
+    yield "\n| method | label | the paper's scale | our scale | other claims that did not hold |\n"
+    yield "|---|---|---|---|---|\n"
     for row, result in zip(catalog().values(), labels, strict=True):
-        found = stored[row.id] or {"claims": [], "versions": {}}
+        found = stored[row.id] or {"claims": []}
         main = [claim for claim in found["claims"] if claim["name"] in row.headline.claims]
         marks = "†" * any(claim["kind"] == "comparison" and not has_interval(claim) for claim in main)
         marks += "‡" * any(claim["name"] in row.revised and "confirmation" not in claim for claim in main)
         others = [claim for claim in found["claims"] if claim not in main]
         missed = ", ".join(claim["name"] for claim in others if outcome(row, claim) not in ("reproduced", "passed"))
-        marks += f" On a [full data set](../guides/large_data.md#fashion-mnist): {row.headline.full_data}" * bool(
-            row.headline.full_data
-        )
-        cells = [f"[{row.title}](../{link(row)}) ({row.use})", f"**{result}** {marks}", row.headline.paper_scale]
-        yield f"| {' | '.join([*cells, row.headline.our_scale, missed, found['versions'].get('fallline', '')])} |\n"
+        ours = row.headline.our_scale
+        if row.headline.full_data:
+            ours += "; also [Fashion-MNIST](../guides/large_data.md#fashion-mnist)"
+        cells = [f"[{row.title}](../{link(row)})", f"**{result}**{marks}", row.headline.paper_scale, ours, missed]
+        yield f"| {' | '.join(cells)} |\n"
 
 
 def has_interval(claim):
@@ -128,8 +138,8 @@ def results_file(name):
 def benchmark(name):
     """The recorded results of a benchmark, such as "solvers/nist", as tables with their command and hardware."""
     found = json.loads(results_file(name).read_text("utf-8"))
-    hidden = NOT_SHOWN + RAW.get(name, ())
-    tables = {title: rows for title, rows in found["tables"].items() if rows and not title.startswith(hidden)}
+    shown = without(found["tables"], RAW.get(name, ()))
+    tables = {title: rows for title, rows in shown.items() if rows and not title.startswith(NOT_SHOWN)}
     for title, rows in merged(tables):
         columns = list(dict.fromkeys(column for row in rows.values() for column in row))
         yield f"\n| {' | '.join([title, *columns])} |\n|{'---|' * (len(columns) + 1)}\n"
@@ -139,6 +149,13 @@ def benchmark(name):
     cores = "1 core" if machine["cores"] == 1 else f"{machine['cores']} cores"
     version = found["versions"]["fallline"]
     yield f"\nMeasured by `{found['command']}` with fallline {version} on {cores} ({machine['processor']}).\n"
+
+
+def without(figures, names):
+    """Nested figures without the entries of these names, at any depth."""
+    if not isinstance(figures, dict):
+        return figures
+    return {name: without(inner, names) for name, inner in figures.items() if name not in names}
 
 
 def merged(tables):

@@ -45,6 +45,12 @@ def test_cells_stand_under_their_own_columns(rendered):
     assert rendered({"t": rows, "empty": {}}) == table + MEASURED
 
 
+def test_raw_tables_rows_and_columns_stay_in_the_result_file(generator, rendered, monkeypatch):
+    monkeypatch.setitem(generator.RAW, "some", ("cases", "b", "y"))
+    tables = {"cases": {"s": 1}, "t": {"a": {"x": 1, "y": 2}, "b": {"x": 3, "y": 4}}}
+    assert rendered(tables) == "\n| t | x |\n|---|---|\n| a | 1 |\n" + MEASURED
+
+
 def test_each_result_is_shown_once_and_its_command_exists(generator):
     text = "".join(page.read_text("utf-8") for page in generator.list_pages())
     names = re.findall(r"<!-- benchmark (\S+) -->", text)

@@ -1,4 +1,4 @@
-"""Generators that know 50, 200 and 800 digits: `diversity` beside vendi-score and prdc; and how the time grows.
+"""Generators that know 50, 200 and 800 digits: `diversity` beside vendi-score and prdc.
 
 Needs `pip install vendi-score==0.0.3 prdc==0.2`. Times are those of the processor: run it on one core.
 """
@@ -14,21 +14,9 @@ import numpy as np
 
 from benchmarks.timing import interleaved, report
 from fallline import inference
-from fallline.claims.statistics import exponent
 from fallline.problems.digits import digits
 
 least = partial(interleaved, rounds=3, warm=1, pick=min, clock=time.process_time)
-
-
-def scaling(sizes: list[int], seconds: list[float]) -> dict:
-    """A row of a table: sizes, their times, and the exponent."""
-    times = ", ".join(f"{spent:.2g}" for spent in seconds)
-    return {"sizes": ", ".join(map(str, sizes)), "seconds": times, "exponent": round(exponent(sizes, seconds), 1)}
-
-
-def growth(runs: dict) -> dict:
-    """Time the run of each size."""
-    return scaling(list(runs), list(least(runs).values()))
 
 
 def with_peers(generated: np.ndarray, real: np.ndarray) -> dict:
@@ -49,14 +37,8 @@ if __name__ == "__main__":
     pixels = rng.permutation(digits()[0]).astype(np.float32)
     real = pixels[800:]
 
-    def samples(n: int, known: int = 800) -> np.ndarray:
+    def samples(n: int, known: int) -> np.ndarray:
         return rng.normal(pixels[rng.integers(known, size=n)], 0.02).astype(np.float32)
 
     rows = {str(known): with_peers(samples(1000, known), real) for known in (50, 200, 800)}
     report("memorized digits", rows, "counted within 20%")
-    rows = {}
-    for function in (inference.diversity, inference.critic_distance):
-        rows[function.__name__] = growth({n: partial(function, samples(n), real) for n in (4000, 16_000, 64_000)})
-    pairs = {n: rng.normal(size=(2, n, 50)).astype(np.float32) for n in (500, 1000, 2000)}
-    runs = {n: partial(inference.empirical_wasserstein, *pair) for n, pair in pairs.items()}
-    report("time by the number of samples", rows | {"empirical_wasserstein": growth(runs)})

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib.util
 import time
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -12,10 +11,9 @@ from sklearn.datasets import load_diabetes
 from sklearn.linear_model import LinearRegression
 from statsmodels.tsa.ar_model import AutoReg
 
-from benchmarks.inference.gan_generalization import scaling
-from benchmarks.timing import interleaved, report
+from benchmarks.timing import report
 from fallline.data.packaged import nile
-from fallline.inference import ConfidenceRegressor, backtest, forecast
+from fallline.inference import ConfidenceRegressor, backtest
 
 
 def fallline(X: Any, y: Any) -> Any:
@@ -51,16 +49,6 @@ def river(window: int) -> dict[str, float]:
     return {"fallline": backtest(y, window=window).held[0], "AutoReg of statsmodels": theirs}
 
 
-def growth(name: str, sizes: list[int]) -> dict[str, Any]:
-    def run(values: int = 100, **options: Any) -> Any:
-        return forecast(np.random.default_rng(0).normal(size=values), **options).interval()
-
-    times = interleaved({str(n): partial(run, **{name: n}) for n in sizes}, 3, 1, min, time.process_time)
-    return scaling(sizes, list(times.values()))
-
-
 if __name__ == "__main__":
     diabetes()
     report("coverage of next year's 90% interval", {f"from {years} years": river(years) for years in (15, 20, 30)})
-    sizes = {"steps": [6, 24, 96], "draws": [10_000, 40_000, 160_000], "values": [25_000, 100_000, 400_000]}
-    report("time of a forecast by its", {name: growth(name, some) for name, some in sizes.items()})

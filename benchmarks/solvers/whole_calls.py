@@ -74,28 +74,21 @@ def script():
 
     numpy = OURS.replace(", jax.numpy as jnp", "").replace("jnp", "np")
     jax, plain, peer = (min(seconds(code) for _ in range(2)) for code in (OURS, numpy, LMFIT))
-    return {
-        "JAX model": jax,
-        "NumPy model": plain,
-        "peer": peer,
-        "JAX / peer": jax / peer,
-        "NumPy / peer": plain / peer,
-    }
+    return {"one fit, with imports": {"JAX model": jax, "NumPy model": plain, "lmfit": peer}}
 
 
 def small_fits():
     """One fit of 200 points again, and 20 of different lengths; the peer is lmfit."""
     import jax.numpy as jnp
 
-    rows, sets = {}, [decay(count, count) for count in range(100, 300, 10)]
+    sets = [decay(count, count) for count in range(100, 300, 10)]
     with_lmfit(*sets[0])
-    again, each = timed(lambda: with_lmfit(*decay(200)), 30)[0], timed(lambda: [with_lmfit(*data) for data in sets])[0]
-    for name, fit in (("JAX", fit_with(jnp)), ("NumPy", fit_with(np))):
-        lengths = timed(lambda fit=fit: [fit(*data) for data in sets])[0]
-        same = timed(lambda fit=fit: fit(*decay(200)), 30)[0]
-        rows |= {f"{name}: again": same, f"{name}: again / peer": same / again}
-        rows |= {f"{name}: 20 lengths": lengths, f"{name}: 20 lengths / peer": lengths / each}
-    return rows | {"peer: again": again, "peer: 20 lengths": each}
+    repeated = {}
+    lengths = {}
+    for name, fit in (("JAX model", fit_with(jnp)), ("NumPy model", fit_with(np)), ("lmfit", with_lmfit)):
+        lengths[name] = timed(lambda fit=fit: [fit(*data) for data in sets])[0]
+        repeated[name] = timed(lambda fit=fit: fit(*decay(200)), 30)[0]
+    return {"a repeated fit of 200 points": repeated, "20 fits of new lengths": lengths}
 
 
 def million():
