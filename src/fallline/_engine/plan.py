@@ -128,7 +128,7 @@ PLANS = (
         (_SPECTRUM,),
     ),
     Plan(
-        f"a sparse or small Hessian; JAX up to {MAX_SPECTRUM:,} variables, kinks or a symmetry",
+        f"a sparse or small Hessian; a symmetry, or JAX with kinks, or JAX with up to {MAX_SPECTRUM:,} variables",
         lambda p: p.has_matrices and ((p.is_jax and (p.n <= MAX_SPECTRUM or p.has_kinks)) or p.has_symmetry),
         (_TRUST_REGION,),
         _FACTORIZED,
