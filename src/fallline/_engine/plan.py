@@ -135,7 +135,7 @@ PLANS = (
         (_FACTORIZATION, _SPECTRUM),
     ),
     Plan("a sparse or small Hessian", lambda p: p.has_matrices, (_TRUST_REGION,), _FACTORIZED, (_FACTORIZATION,)),
-    Plan("a large dense Hessian", lambda p: p.has_products, (_TRUST_REGION,), _PRODUCTS, (_SPECTRUM,)),
+    Plan("a large dense Hessian; exact gradient", lambda p: p.has_products, (_TRUST_REGION,), _PRODUCTS, (_SPECTRUM,)),
     Plan("a large dense Hessian; no exact gradient", lambda p: True, (_TRUST_REGION,), _PRODUCTS, ()),
 )
 
