@@ -1,5 +1,9 @@
 """`Oracles`: functions of NumPy arrays against the same objective in JAX, and against derivatives in closed form."""
 
+import os
+import subprocess
+import sys
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -82,6 +86,21 @@ def test_large_points_keep_their_64_bits_on_the_way(x64):
     x = np.full(100_000, 1 + 1e-12)
     problem = fl.Oracles(lambda x: np.sum(x - 1), np.ones_like)
     assert float(jax.jit(problem.value)(x)) == pytest.approx(1e-7, rel=1e-3)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not hasattr(os, "sched_setaffinity"), reason="needs Linux to leave a process one core")
+def test_large_points_do_not_deadlock_on_one_core(child_environment):
+    code = """
+import os
+os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
+import fallline as fl, jax, numpy as np
+value = jax.jit(fl.Oracles(np.sum, np.ones_like).value)
+print(*{float(value(np.ones(2_000_000, np.float32))) for _ in range(30)})
+"""
+    command = [sys.executable, "-c", code]
+    done = subprocess.run(command, env=child_environment, capture_output=True, text=True, timeout=120, check=True)
+    assert float(done.stdout) == 2_000_000
 
 
 # ---- runs --------------------------------------------------------------------------------------------

@@ -15,9 +15,10 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jaxtyping import Array, Float
+from jax.experimental.buffer_callback import buffer_callback
+from jaxtyping import Array, Float, PyTree
 
-__all__ = ["call_host", "host_errors", "reported"]
+__all__ = ["call_back", "call_host", "host_errors", "reported"]
 
 
 def call_host(
@@ -30,8 +31,34 @@ def call_host(
     bits = [jax.lax.bitcast_convert_type(vector, jnp.uint32) for vector in vectors]
     shape = jax.ShapeDtypeStruct((length, *bits[0].shape[1:]), jnp.uint32)
     host = _Callback(function, np.dtype(vectors[0].dtype), written)
-    answer = jax.pure_callback(host, shape, *bits, vmap_method="expand_dims")
+    answer = call_back(host, shape, *bits, vmap_method="expand_dims")
     return jax.lax.bitcast_convert_type(answer, vectors[0].dtype)
+
+
+def call_back(function: Callable[..., PyTree], shapes: PyTree, *arguments: PyTree, vmap_method: str) -> PyTree:
+    """Call a pure function of arrays from compiled code, with the arguments of `jax.pure_callback`.
+
+    `pure_callback` leaves the copying of large arguments to XLA's thread pool, so it deadlocks if it occupies the only
+    thread, as on one core. A buffer callback needs no second thread, but would run once for each device of a mesh.
+    """
+    if jax.default_backend() == "cpu" and jax.device_count() == 1:
+        return buffer_callback(_IntoBuffers(function), shapes, vmap_method=vmap_method)(*arguments)
+    return jax.pure_callback(function, shapes, *arguments, vmap_method=vmap_method)
+
+
+class _IntoBuffers:
+    """A function of arrays as a buffer callback. A checkpoint's fingerprint of the run covers `__wrapped__`."""
+
+    def __init__(self, function: Callable[..., PyTree]):
+        self.__wrapped__ = function
+
+    def __call__(self, context: object, outputs: PyTree, *buffers: PyTree) -> None:
+        # XLA reuses its buffers, and the function may keep its arguments.
+        arguments = jax.tree.map(lambda buffer: np.asarray(buffer).copy(), buffers)
+        answers = self.__wrapped__(*arguments)
+        for output, answer in zip(jax.tree.leaves(outputs), jax.tree.leaves(answers), strict=True):
+            target = np.asarray(output)
+            target[...] = np.reshape(answer, target.shape)
 
 
 class _Callback:

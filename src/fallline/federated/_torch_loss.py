@@ -19,7 +19,7 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ..core.errors import InputError, in_one_line
-from ..core.host_calls import reported
+from ..core.host_calls import call_back, reported
 from ..core.model_state import Buffers
 from ..core.models.tensors import as_array, is_tensor, pytorch
 from ..core.models.torch_model import copy_with, parameters_of
@@ -88,7 +88,7 @@ class TorchLoss:
 
         def call(function: Any, like: PyTree, *arguments: Any) -> Any:
             shapes = jax.tree.map(lambda a: jax.ShapeDtypeStruct(a.shape, jnp.float32), like)
-            return jax.pure_callback(function, shapes, *arguments, vmap_method="sequential")
+            return call_back(function, shapes, *arguments, vmap_method="sequential")
 
         def forward(parameters: PyTree, given: PyTree, keeps_graph: bool) -> Any:
             like = np.empty(rows), given[0]

@@ -21,7 +21,7 @@ KINKED = names("""
     abs max min reduce_max reduce_min cummax cummin reduce_window_max reduce_window_min scatter-max scatter-min
     pmax pmin select_and_scatter select_and_scatter_add select_and_gather_add sort top_k approx_top_k argmax argmin
     sign floor ceil round rem clamp nextafter reduce_precision bitcast_convert_type eq_to le_to lt_to
-    svd eigh eig schur geqp3 pure_callback io_callback ffi_call
+    svd eigh eig schur geqp3 pure_callback io_callback buffer_callback ffi_call
 """)
 
 # Each evaluates one inner program on its operands. Inlining a plain call changes no derivative or batching rule.
