@@ -29,11 +29,12 @@ RAW = {
     "descent/fashion_mnist": (*TRAINING_DETAILS, "loss"),
     "diagnosis/further_faults": ("faults", "faults at the first count"),
     "diagnosis/planted_faults_torch": ("verdicts",),
+    "diagnosis/pretrained": ("limit", "power iteration", "power iteration, preconditioned"),
     "diagnosis/public_scripts": ("scripts",),
     "diagnosis/real_faults": ("fault",),
     "distributed/fashion_mnist": TRAINING_DETAILS,
     "federated/fashion_mnist": TRAINING_DETAILS,
-    "networks/pretrained_pruning": ("GB before",),
+    "networks/pretrained_pruning": ("GB before", "CPU s"),
     "solvers/cutest_inequalities": ("not solved by fallline", "left out"),
     "solvers/whole_calls": ("value / peer's", "steps", "verdict", "standard errors", "success", "largest difference"),
 }

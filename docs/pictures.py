@@ -42,10 +42,10 @@ def draw_pruning():
     """Quality against size of pruned models."""
     tables = read_tables("networks/pretrained_pruning")
     curves = {
-        "prune, weights": ("C0o-", ["dense", "50%, prune", "70%, prune"]),
-        "SparseGPT": ("C1^-", ["dense", "50%, SparseGPT", "70%, SparseGPT"]),
-        "Wanda": ("C2v-", ["dense", "50%, Wanda", "70%, Wanda"]),
-        "prune, units": ("C0s--", ["dense", "half of the units, prune"]),
+        "fallline, weights": ("C0o-", ["dense", "50%, prune", "70%, prune"]),
+        "SparseGPT (our code)": ("C1^-", ["dense", "50%, SparseGPT", "70%, SparseGPT"]),
+        "Wanda (our code)": ("C2v-", ["dense", "50%, Wanda", "70%, Wanda"]),
+        "fallline, units": ("C0s--", ["dense", "half of the units, prune"]),
         "torch-pruning, units": ("C3D--", ["dense", "half of the units, torch-pruning by Taylor"]),
     }
     panels = [
@@ -66,7 +66,7 @@ def draw_pruning():
             axis.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
             axis.yaxis.set_major_formatter("{x:,.0f}")
             axis.yaxis.set_minor_formatter("")
-    figure.legend(*axes[0].get_legend_handles_labels(), loc="outside lower center", ncols=6, frameon=False)
+    figure.legend(*axes[0].get_legend_handles_labels(), loc="outside lower center", ncols=6, frameon=False, fontsize=9)
     return figure
 
 

@@ -22,6 +22,7 @@ import tempfile
 import threading
 import time
 import warnings
+from importlib.metadata import version
 from pathlib import Path
 
 EXAMPLE = re.compile(r"^```pycon\n(.*?)^```", re.DOTALL | re.MULTILINE)
@@ -80,7 +81,7 @@ def figures_of(source: Path) -> dict[str, list[float]]:
 def main(others: list[str]) -> None:
     from benchmarks.recording import record
 
-    sources = {"this checkout": Path(__file__).parents[2] / "src"} | ({"0.2.0": Path(others[0])} if others else {})
+    sources = {version("fallline"): Path(__file__).parents[2] / "src"} | ({"0.2.0": Path(others[0])} if others else {})
     figures = {name: figures_of(source) for name, source in sources.items()}
     tools = set.intersection(*map(set, figures.values()))
     rows = {

@@ -47,11 +47,14 @@ def main() -> None:
         return fl.minimize(loss, x0, solver, args=(a, y), steps=steps, stop=fl.gradient_norm(0.0))
 
     assert np.allclose(ours().x, scan(x0, a, y)[0], atol=1e-5) and ours().steps == steps
-    runs = {"lax.scan": lambda: jax.block_until_ready(scan(x0, a, y)), "minimize": ours, "one step": lambda: ours(1)}
+    runs = {"lax.scan": lambda: jax.block_until_ready(scan(x0, a, y)), "minimize": ours}
+    runs["a call of one step"] = lambda: ours(1)
     times = interleaved(runs, rounds=25, pick=min, clock=time.process_time)
     rows = {f"{name}, ms": 1e3 * seconds for name, seconds in times.items()}
     rows["ratio"] = times["minimize"] / times["lax.scan"]
-    rows["ratio without the fixed cost of a call"] = (times["minimize"] - times["one step"]) / times["lax.scan"]
+    rows["ratio without the fixed cost of a call"] = (times["minimize"] - times["a call of one step"]) / times[
+        "lax.scan"
+    ]
     report("gradient descent, phase retrieval 2000 x 200, 1000 steps", rows, "ratio at most 1.05")
     profile("minimize", ours)
 
