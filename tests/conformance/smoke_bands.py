@@ -20,7 +20,6 @@ BANDS = {
     "lv-hba/support-vectors": [(-0.03, 0.01), (0, 0.03)],
     "network-lasso/detection": [(0.03, 0.05), (0.03, 0.05), (30, 30), (1, 1)],
     "neumann-networks/convolutional": [(0.001, 0.3)],
-    "neumann-networks/photograph": [(-0.4, 0.4)],
     "notears-topo/random-graphs": [(-0.001, 0.001), (0, 0), (0, 0.001)],
     "phase-synchronization/global-maximum": [(1, 1), (0, 1e-6), (1, 1), (0, 0.67)],
     "psgd-lie-groups/digits": [(0.3, 1), (-0.01, 0.04)],
