@@ -135,9 +135,9 @@ UNLIKE_CLIENTS = _claim(
     measure=_on_clean_data,
     judge=_matters_more,
     effects=_helps_more,
-    finding="On clean digits plain training is best. Unlike clients reach 80.6% with easy examples first, 80.5% with "
-    "hard ones first, and 81.6% without an order; alike ones 88.1% with easy examples first and 89.5% without an "
-    "order. The same code gains 3.5 points where labels are wrong, so the likely cause is that MNIST has few hard "
+    finding="On clean digits plain training is best. Unlike clients reach 80.6% with easy examples first, 80.8% with "
+    "hard ones first, and 81.6% without an order; alike ones 88.0% with easy examples first and 89.5% without an "
+    "order. The same code gains 3.9 points where labels are wrong, so the likely cause is that MNIST has few hard "
     "examples.",
 )
 
@@ -169,7 +169,7 @@ CONVOLUTIONAL = _claim(
     differs="no order",
     judge=lambda measured: [Check("gain over plain training", _gain(measured, "ordered", "plain"), ">=", 0.01)],
     effects=functools.partial(_over, "plain"),
-    finding="The gain is 0.1 points, with an interval of about ±5: after twelve rounds the accuracy varies too much "
+    finding="The gain is 0.9 points, with an interval of about ±3: after twelve rounds the accuracy varies too much "
     "between seeds to decide.",
 )
 

@@ -226,8 +226,8 @@ SINE_LINE = Claim(
     draw=_draw_tasks,
     precision=32,
     effects=_beats_maml,
-    finding="After 750 steps the squared error is 2.6, and that of an untuned MAML 4.0. Both are far above the paper's "
-    "0.78 and 0.82.",
+    finding="After 1,500 steps the squared error is 2.1, as is that of MAML. Both are far above the paper's "
+    "0.78 and 0.82. On fresh seeds NIW-Meta is ahead, so one training does not decide.",
 )
 
 
