@@ -125,7 +125,7 @@ def sweep(
     >>> import jax.numpy as jnp
     >>> import optax
     >>> import fallline as fl
-    >>> solvers = [fl.optimizer(optax.sgd, learning_rate=rate) for rate in (0.001, 0.1, 2.0)]
+    >>> solvers = [fl.optimizer(optax.sgd, learning_rate=rate) for rate in (0.001, 0.1, 1.0)]
     >>> runs = fl.sweep(lambda x: jnp.sum(x**2), lambda key: jax.random.normal(key, (2,)), solvers, keys=range(4))
     >>> print(runs.x.shape, runs.status.converged.mean(axis=1))
     (3, 4, 2) [0. 1. 0.]
