@@ -206,7 +206,7 @@ Thresholds
 : {claim["tolerance"]}
 
 Source
-: {claim["source"]}; {seeds}, float{claim["precision"]}, {claim["seconds"]:g} s
+: {claim["source"]}; {seeds}, float{claim["precision"]}
 ````
 """
 

@@ -125,8 +125,8 @@ def _claim(name: str, build: Any, what: str, factor: str, newton: int = NEWTON) 
 
 RANDOM = dataclasses.replace(
     _claim("random-assignment", _random, "On random costs", "30 times", SPARSEST_NEWTON),
-    finding="A summary of the paper reports 9 Newton steps at the density 2/n. To an error of 1e-12 we take 54 to 62 "
-    "there, and 11 or 12 at 4/n, so the densities may be counted differently.",
+    finding="A summary of the paper reports 9 Newton steps at the density 2/n. To an error of 1e-8 we take up to 34 "
+    "there, so the densities may be counted differently.",
 )
 IMAGES = dataclasses.replace(
     _claim("images", _images, "Between the pixels of two images", "12 times"),
