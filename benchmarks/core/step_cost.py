@@ -107,7 +107,7 @@ def timed(run, steps, per_round):
     """The median CPU seconds of a step, and those of the whole call."""
     marks, began = [], time.process_time()
     run(steps, callback=lambda seen: marks.append((seen.step, time.process_time())))
-    rounds, seconds = np.diff(marks, axis=0).T
+    rounds, seconds = np.diff(marks[:-1], axis=0).T  # the last call comes after the final pass over all rows
     return np.median(seconds / rounds) / per_round, time.process_time() - began
 
 
@@ -117,7 +117,7 @@ def measure(setting, name, rows):
         np.tile(draw.random((6000, 784), np.float32), (rows // 6000, 1)),
         draw.integers(10, size=rows, dtype=np.int32),
     )
-    (loss, weights), steps = network(name), 300 if name == "dense" else 160
+    (loss, weights), steps = network(name), 1200 if name == "dense" else 400
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     run, per_round = ours(setting, loss, weights, data), LOCAL_STEPS * SAMPLED if setting == "federated.train" else 1
     step = timed(run, steps, per_round)[0]
