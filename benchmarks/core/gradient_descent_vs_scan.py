@@ -52,9 +52,8 @@ def main() -> None:
     times = interleaved(runs, rounds=25, pick=min, clock=time.process_time)
     rows = {f"{name}, ms": 1e3 * seconds for name, seconds in times.items()}
     rows["ratio"] = times["minimize"] / times["lax.scan"]
-    rows["ratio without the fixed cost of a call"] = (times["minimize"] - times["a call of one step"]) / times[
-        "lax.scan"
-    ]
+    in_steps = times["minimize"] - times["a call of one step"]
+    rows["ratio without the fixed cost of a call"] = in_steps / times["lax.scan"]
     report("gradient descent, phase retrieval 2000 x 200, 1000 steps", rows, "ratio at most 1.05")
     profile("minimize", ours)
 

@@ -117,7 +117,8 @@ def measure(setting, name, rows):
         np.tile(draw.random((6000, 784), np.float32), (rows // 6000, 1)),
         draw.integers(10, size=rows, dtype=np.int32),
     )
-    (loss, weights), steps = network(name), 1200 if name == "dense" else 400
+    loss, weights = network(name)
+    steps = 1200 if name == "dense" else 400  # about four seconds, so that the median is over several chunks
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     run, per_round = ours(setting, loss, weights, data), LOCAL_STEPS * SAMPLED if setting == "federated.train" else 1
     step = timed(run, steps, per_round)[0]
