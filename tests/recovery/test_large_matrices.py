@@ -52,6 +52,18 @@ def test_blocks_are_as_accurate_on_noisy_data_as_whole_sweeps(monkeypatch):
     assert in_blocks.misfit == pytest.approx(whole.misfit, rel=0.02)
 
 
+@pytest.mark.parametrize("min_entries", [10_000, 10**9], ids=["blocks", "whole"])
+def test_a_ridge_keeps_spare_components_from_fitting_the_noise(min_entries, monkeypatch):
+    monkeypatch.setattr(_robust_blocks, "_MIN_ENTRIES", min_entries)
+    monkeypatch.setattr(_robust_blocks, "_SAMPLE_ENTRIES", 10_000)
+    clean, y = corrupted((600, 80), 2, 5, noise=0.05)
+
+    # Least squares leaves about 0.05 √(r (n1 + n2)) at the true rank r, and 1.7 times as much at twice the rank.
+    least_error = 0.05 * np.sqrt(2 * 680) / np.linalg.norm(clean)
+    assert relative_error(fl.recovery.robust_pca(np.float32(y), 2), clean) < 1.15 * least_error
+    assert relative_error(fl.recovery.robust_pca(np.float32(y), 4), clean) < 1.35 * least_error
+
+
 @pytest.mark.usefixtures("small_thresholds")
 def test_blocks_report_a_rank_that_is_too_low():
     y = np.random.default_rng(0).normal(size=(1500, 6)) @ np.random.default_rng(1).normal(size=(6, 80))

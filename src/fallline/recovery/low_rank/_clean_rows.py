@@ -14,7 +14,7 @@ import math
 import numpy as np
 from jaxtyping import Bool, Float
 
-from ._factor_model import weighted_rows
+from ._regressions import weighted_rows
 
 __all__ = ["best_subset_rows", "is_narrow", "row_distances", "trimmed_subspace"]
 

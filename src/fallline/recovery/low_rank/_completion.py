@@ -29,10 +29,10 @@ from ._factor_model import (
     exact_factors,
     fit_factors,
     structure_left,
-    weighted_rows,
 )
 from ._held_out import NO_BETTER, HeldOut
 from ._normal_table import NormalModel, conditional_means, fit_normal, is_affordable
+from ._regressions import weighted_rows
 from ._sweeps import Sweeps
 
 __all__ = ["best_normal_model", "column_scales", "complete", "held_out_mask", "rms"]

@@ -23,6 +23,7 @@ from scipy import sparse
 
 from ...core.running._host_loop import iterate
 from ..structures import Factors
+from ._regressions import Matrix, unpack_triangles, weighted_rows
 from ._sweeps import Sweeps
 
 __all__ = [
@@ -36,11 +37,7 @@ __all__ = [
     "leading_triplets",
     "posterior_rows",
     "structure_left",
-    "unpack_triangles",
-    "weighted_rows",
 ]
-
-Matrix = np.ndarray | sparse.csr_array | sparse.csc_array
 
 _SETTLED_CHANGE = (
     2e-3  # a change of the fit in a sweep, relative to the residual, that is far below the statistical error
@@ -242,22 +239,6 @@ def _has_settled(change: float, errors: np.ndarray, size: float) -> bool:
     return bool(is_change_small or is_exact or is_at_floor)
 
 
-def weighted_rows(weights: Matrix, targets: Matrix, other: Float[np.ndarray, "n2 r"]) -> np.ndarray:
-    """Return the factor L that minimizes Σ weights · (data − L otherᵀ)², where `targets` is weights · data."""
-    # An orthonormal basis does not square the condition number. Directions that `other` lacks get the coefficient 0.
-    basis, singular_values, rotation = np.linalg.svd(other, full_matrices=False)
-    rank = len(singular_values)
-    is_nonzero = singular_values > 1e-14 * singular_values[0]
-    inverse_values = np.divide(1, singular_values, out=np.zeros_like(singular_values), where=is_nonzero)
-
-    i, j = np.tril_indices(rank)
-    grams = unpack_triangles(weights @ (basis[:, i] * basis[:, j]), rank)
-    ridges = 1e-14 * np.trace(grams, axis1=1, axis2=2) + 1e-300  # keep rows with few entries solvable
-    grams += ridges[:, None, None] * np.eye(rank)
-    coefficients = np.linalg.solve(grams, (targets @ basis)[..., None])[..., 0]
-    return coefficients * inverse_values @ rotation
-
-
 def posterior_rows(
     pattern: Matrix,
     data: Matrix,
@@ -303,14 +284,6 @@ def _solve_posteriors(grams: np.ndarray, targets: np.ndarray, prior: Side) -> Si
         means[block] += np.einsum("nrs,ns->nr", inverses, residuals)
         covariances[block] = inverses[:, i, j]
     return prior._replace(means=means, covariances=covariances)
-
-
-def unpack_triangles(triangles: np.ndarray, rank: int) -> np.ndarray:
-    """Build symmetric matrices from their lower triangles, which are stored along the last axis."""
-    i, j = np.tril_indices(rank)
-    positions = np.zeros((rank, rank), int)
-    positions[i, j] = positions[j, i] = np.arange(len(i))
-    return triangles[..., positions]
 
 
 def _refit_prior(side: Side, has_entries: np.ndarray) -> Side:

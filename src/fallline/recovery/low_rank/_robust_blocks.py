@@ -20,13 +20,15 @@ from ...core.running._job import current_job, map_points
 from ..result import Recovered, with_verdict
 from ..structures import Factors
 from ..trivial import BesideMean, beside_mean
-from ._factor_model import balanced, unpack_triangles
+from ._factor_model import balanced
+from ._regressions import form_normal_equations, solve_rows
 from ._robust_factors import (
     CUTOFF,
     ERROR_WEIGHT,
     SETTLED_CHANGE,
     column_spreads,
     find_errors,
+    find_ridges,
     has_uneven_rows,
     line_quantiles,
     product_distance,
@@ -168,6 +170,7 @@ def _start_from_sample(
     # Project each row on the sample's subspace. Clipping it to each column's range of ordinary entries first limits the
     # effect of gross errors.
     right_basis = np.linalg.qr(fit.right)[0]
+    rounded_basis = right_basis.astype(data.y.dtype)
     ordinary_range = column_spreads(
         sample, np.ones(sample.shape, bool) if seen is None else seen, fit.left @ fit.right.T
     )
@@ -178,15 +181,15 @@ def _start_from_sample(
         values, seen = data.read(block)
         clipped = np.clip(values, low, high, out=values)
         if seen is None:
-            left[block] = clipped @ right_basis.astype(values.dtype)
+            left[block] = clipped @ rounded_basis
         else:
             weights = seen.astype(values.dtype)
-            left[block] = _solve_rows(*_form_normal_equations(weights, weights * clipped, right_basis))
+            left[block] = solve_rows(*form_normal_equations(weights, weights * clipped, rounded_basis))
     return balanced(left, right_basis)
 
 
 def _sweep(data: _Data, left: Matrix, right: Matrix, floor: float) -> _Sweep:
-    """Mark the errors of two factors, and correct the left and then the right one by least squares without these.
+    """Mark the errors of two factors, and correct the left and then the right one by ridge regressions without these.
 
     The corrections are fitted to the residuals, so that the factors gain the precision of float64 from data in float32.
     """
@@ -207,6 +210,11 @@ def _sweep(data: _Data, left: Matrix, right: Matrix, floor: float) -> _Sweep:
     _, residuals, seen = compute_residuals(median_rows)
     column_limits = np.maximum(CUTOFF * line_quantiles(np.abs(residuals), seen, 0), floor).astype(dtype)
 
+    # The same rows tell the norm of the residuals without errors, on which the ridges depend.
+    seen_fraction = 1.0 if data.seen is None else float(data.seen.mean())
+    sample_norm = float(np.linalg.norm(residuals[np.abs(residuals) <= column_limits]))
+    ridges = find_ridges(left, right, sample_norm * math.sqrt(len(left) / len(median_rows)), seen_fraction)
+
     # The right factor's normal equations are summed in variables that make the left factor's columns equally long.
     column_norms = np.maximum(np.linalg.norm(coefficients, axis=0), np.finfo(dtype).tiny)
     next_coefficients = np.empty_like(coefficients)
@@ -225,8 +233,8 @@ def _sweep(data: _Data, left: Matrix, right: Matrix, floor: float) -> _Sweep:
         if seen is not None:
             weights *= seen
 
-        row_grams, row_targets = _form_normal_equations(weights, residuals, basis)
-        correction = _solve_rows(row_grams, row_targets)
+        row_grams, row_targets = form_normal_equations(weights, residuals, rounded_basis)
+        correction = solve_rows(row_grams, row_targets - ridges * coefficients[block], ridges)
         next_coefficients[block] = coefficients[block] + correction
         squares["residuals"] += float(np.vdot(residuals, residuals))
         squares["data"] += float(np.vdot(values, values))
@@ -234,18 +242,17 @@ def _sweep(data: _Data, left: Matrix, right: Matrix, floor: float) -> _Sweep:
         right_gradient += residuals.T @ left[block].astype(dtype)
 
         residuals -= weights * (correction.astype(dtype) @ rounded_basis.T)
-        block_grams, block_targets = _form_normal_equations(
-            weights.T, residuals.T, next_coefficients[block] / column_norms
-        )
+        normalized_left = (next_coefficients[block] / column_norms).astype(dtype)
+        block_grams, block_targets = form_normal_equations(weights.T, residuals.T, normalized_left)
         grams += block_grams
         targets += block_targets
 
-    next_left, next_right = balanced(next_coefficients, basis + _solve_rows(grams, targets) / column_norms)
+    right_correction = solve_rows(grams, targets - ridges * basis * column_norms, ridges)
+    next_left, next_right = balanced(next_coefficients, basis + right_correction / column_norms)
     residual_norm = math.sqrt(squares["residuals"])
     rounding = 4 * np.finfo(dtype).eps * np.linalg.norm(coefficients)
     change = product_distance((left, right), (next_left, next_right))
 
-    seen_fraction = 1.0 if data.seen is None else float(data.seen.mean())
     gradient_norm = math.sqrt(squares["left gradient"] + np.sum(right_gradient**2))
     return _Sweep(
         left=left,
@@ -256,25 +263,6 @@ def _sweep(data: _Data, left: Matrix, right: Matrix, floor: float) -> _Sweep:
         next_right=next_right,
         has_settled=bool(change <= max(SETTLED_CHANGE * residual_norm, rounding)),
     )
-
-
-def _form_normal_equations(weights: Matrix, targets: Matrix, factor: Matrix) -> tuple[Matrix, Matrix]:
-    """Return the two sides of each row's normal equations for fitting `targets / weights` by the columns of `factor`.
-
-    The matrices are given by their lower triangles. The products have the precision of the `weights`.
-    """
-    factor = factor.astype(weights.dtype)
-    i, j = np.tril_indices(factor.shape[1])
-    return weights @ (factor[:, i] * factor[:, j]), targets @ factor
-
-
-def _solve_rows(grams: Matrix, targets: Matrix) -> Matrix:
-    """Solve the normal equations of each row in float64. A ridge keeps those of rows with few entries solvable."""
-    rank = targets.shape[1]
-    matrices = unpack_triangles(grams.astype(np.float64), rank)
-    ridges = 10 * np.finfo(grams.dtype).eps * np.trace(matrices, axis1=1, axis2=2) + 1e-300
-    matrices += ridges[:, None, None] * np.eye(rank)
-    return np.linalg.solve(matrices, targets[..., None])[..., 0]
 
 
 def _compare_with_means(y: Matrix, seen: Mask | None, x: Factors, floor: float) -> BesideMean:

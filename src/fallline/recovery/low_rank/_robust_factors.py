@@ -3,14 +3,15 @@
 Each sweep marks the errors in the residual and then solves for both factors, so that the number of sweeps does not grow
 with the condition number. The start is the truncated SVD of the data clipped around their medians: setting the largest
 entries to 0, as the paper does, would remove the brightest pixels of a video. Weak components join later, from the
-residual without its errors: at the start they would fit the errors.
+residual without its errors: at the start they would fit the errors. Once the fit has settled, further
+sweeps with a ridge shrink the components that are not far above the noise.
 """
 
 from __future__ import annotations
 
 import math
 import zlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 import jax.numpy as jnp
@@ -24,7 +25,8 @@ from ..result import Recovered, with_verdict
 from ..structures import Factors
 from ..trivial import BesideMean, beside_mean
 from ._clean_rows import best_subset_rows, is_narrow, trimmed_subspace
-from ._factor_model import balanced, leading_triplets, weighted_rows
+from ._factor_model import balanced, leading_triplets
+from ._regressions import weighted_rows
 from ._sweeps import Sweeps
 
 __all__ = [
@@ -33,6 +35,7 @@ __all__ = [
     "SETTLED_CHANGE",
     "column_spreads",
     "find_errors",
+    "find_ridges",
     "has_uneven_rows",
     "line_quantiles",
     "product_distance",
@@ -57,6 +60,11 @@ _SAMPLE_SIZE = 512  # entries of a line that tell its median, to about 5%
 _SWEEPS = 8  # in each of the two stages for new rows; one of the second gains a factor of about 50
 _UNEVEN_ROWS = 20.0  # ratio of the upper to the lower decile of their sizes; multiples of normal numbers have 13
 ERROR_WEIGHT = 0.02  # weight that ties an error to the present fit; it keeps the regressions of short rows regular
+
+# A singular value s is lowered by the lesser of these multiples of τ and of τ² / s, where τ is the spectral norm of the
+# noise. About τ² / s is best for independent noise; more pays where the residuals are correlated, as in real spectra.
+_MAX_SHRINKAGE = 0.5
+_SHRINKAGE = 3.0
 
 
 def line_quantiles(sizes: np.ndarray, seen: Mask | None, axis: int, fraction: float | None = None) -> np.ndarray:
@@ -127,6 +135,17 @@ def _weigh_entries(y: Matrix, residuals: Matrix, errors: Mask, seen: Mask | None
     """Return the weights and the weighted targets of the next regressions, in which the fit replaces gross errors."""
     weights = np.where(errors, ERROR_WEIGHT, 1.0 if seen is None else seen)
     return weights, weights * np.where(errors, y - residuals, y)
+
+
+def find_ridges(left: Matrix, right: Matrix, residual_norm: float, seen_fraction: float) -> Float[np.ndarray, " r"]:
+    """Return the ridges for `weighted_rows` that keep the weak components of two balanced factors from fitting noise.
+
+    `residual_norm` leaves out the gross errors. The ridges vanish with it, so that exact data are still fitted exactly.
+    """
+    noise_norm = residual_norm * (len(left) ** -0.5 + len(right) ** -0.5)  # spectral, if the residuals are independent
+    singular_values = np.maximum(np.sum(right**2, axis=0), 1e-100)
+    noise_ratios = noise_norm / singular_values
+    return noise_ratios * np.minimum(_SHRINKAGE * noise_ratios / seen_fraction, _MAX_SHRINKAGE)
 
 
 class RobustFit(NamedTuple):
@@ -232,14 +251,36 @@ def robust_factors(
         change = product_distance((left, right), new_factors)
         return assess(*new_factors, change, state.visits)
 
+    def ridges_of(state: _Sweep) -> np.ndarray:
+        return find_ridges(state.left, state.right, state.visits[-1, 1], seen_fraction)
+
+    def sweep_with_ridge(state: _Sweep, _: int) -> _Sweep:
+        weights, targets = _weigh_entries(y, state.residuals, state.errors, seen)
+        ridges = ridges_of(state)
+        new_left = weighted_rows(weights, targets, state.right, ridges)
+        new_factors = balanced(new_left, weighted_rows(weights.T, targets.T, new_left, ridges))
+        return assess(*new_factors, product_distance(state[:2], new_factors), state.visits)
+
+    def needs_ridge(state: _Sweep) -> bool:
+        """Return whether the fit is not exact, and a ridge would move it by more than a settled fit moves."""
+        singular_values = np.sum(state.right**2, axis=0)
+        residual_norm = state.visits[-1, 1]
+        is_exact = residual_norm <= max(floor, 1e-11) * np.linalg.norm(singular_values)
+        shrinkage = np.linalg.norm(ridges_of(state) * singular_values) / seen_fraction
+        return bool(not is_exact and shrinkage > SETTLED_CHANGE * residual_norm)
+
     def pad_factors(state: _Sweep) -> tuple[Matrix, Matrix]:
         """Return the factors with columns of zeros for the components that have not been added."""
         widths = [(0, 0), (0, rank - state.left.shape[1])]
         return np.pad(state.left, widths), np.pad(state.right, widths)
 
-    first = assess(*_initial_factors(y, seen, rank, random), math.inf, np.empty((0, 2)))
     sweeps = sweeps or Sweeps()
-    last = sweeps.run(first, sweep, steps, lambda state: state.is_done, lambda state: state.measures, pad_factors)
+
+    def run_stage(start: _Sweep, advance: Callable[[_Sweep, int], _Sweep], steps: int) -> _Sweep:
+        return sweeps.run(start, advance, steps, lambda state: state.is_done, lambda state: state.measures, pad_factors)
+
+    first = assess(*_initial_factors(y, seen, rank, random), math.inf, np.empty((0, 2)))
+    last = run_stage(first, sweep, steps)
     steps_taken = len(last.visits) - 1
 
     # After a full run, try two refits: from the rows without errors, and with all rows scaled to one size. Each returns
@@ -253,6 +294,9 @@ def robust_factors(
     if better_factors:
         last = assess(*balanced(*better_factors), 0.0, last.visits)
         sweeps.records[-1] = last.measures
+    elif last.is_done and steps_taken < steps and not sweeps.is_cut_short and needs_ridge(last):
+        last = run_stage(last._replace(is_done=False), sweep_with_ridge, steps - steps_taken)
+        steps_taken = len(last.visits) - 1
 
     trusted_residuals = np.where(last.errors, 0, last.residuals)
     return RobustFit(*pad_factors(last), trusted_residuals, last.errors, last.is_done, steps_taken)

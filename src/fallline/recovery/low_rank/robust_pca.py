@@ -39,8 +39,9 @@ found by bisection instead of sorting (`parts.selection`).
 
 By default `robust_pca` runs on the host. It starts from the data clipped around their medians, solves for each factor
 by least squares in place of a gradient step, and takes as errors the residuals above 4.5 times the medians of their row
-and their column, so that it needs no α. From two million entries on, a sample of the rows gives the start, and the
-sweeps run in blocks, in the precision of the data.
+and their column, so that it needs no α. In its last sweeps a ridge shrinks the components that are not far above the
+noise; for exact data it is 0. From two million entries on, a sample of the rows gives the start, and the sweeps run in
+blocks, in the precision of the data.
 
 Use it where few entries are wrong, at any place and by any amount. A given α must be at least the *largest* fraction of
 errors in any row or column, not the average one. For gradient descent a single row with more large errors spoils the
