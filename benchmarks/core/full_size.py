@@ -122,8 +122,7 @@ def race_on_video(side: int = 256, frame_count: int = 400) -> Sides:
 
 def race_on_labels() -> Sides:
     images, labels = fashion(60_000)
-    ours, peer, accuracy = few_labels_job(project(images, 64), labels, 5)
-    return ours, peer, lambda answer: 1 - accuracy(answer)
+    return few_labels_job(project(images, 64), labels, 5)
 
 
 def race_on_transport() -> Sides:

@@ -6,14 +6,7 @@ import jax.numpy as jnp
 import numpy as np
 
 import fallline as fl
-from benchmarks.jobs.data import (
-    ames,
-    on_images,
-    r_table,
-    regression_table,
-    shuffled,
-    standardized,
-)
+from benchmarks.jobs.data import TEST_SIZE, on_images, on_regressions, r_table, regression_table, shuffled, standardized
 from benchmarks.jobs.registry import compare
 
 
@@ -62,33 +55,27 @@ def penalties_job(solver, X, y, kinds):
     return ours, peer if count <= 2 else search, checked
 
 
-def house_columns():
-    table, y = ames()
-    numbers = standardized(table.select_dtypes("number"))
-    names = standardized(table.select_dtypes(exclude="number"))
-    return np.c_[numbers, names], y, np.repeat([0, 1], [numbers.shape[1], names.shape[1]])
-
-
 def label_noise_job(X, y):
-    """3,000 examples, of which 30% have a random wrong label; 50 trusted rows; the rest is for testing."""
+    """Of the training examples, 30% have a random wrong label. 50 of the test's rows are given as trusted instead."""
     draw = np.random.default_rng(0)
-    labels = np.where(draw.random(3000) < 0.3, (y[:3000] + draw.integers(1, 10, 3000)) % 10, y[:3000])
-    trusted = 3000 + np.concatenate([np.flatnonzero(y[3000:] == k)[:5] for k in range(10)])
-    tested = np.setdiff1d(np.arange(3000, len(y)), trusted)
+    n = len(y) - TEST_SIZE
+    labels = np.where(draw.random(n) < 0.3, (y[:n] + draw.integers(1, 10, n)) % 10, y[:n])
+    trusted = n + np.concatenate([np.flatnonzero(y[n:] == k)[:5] for k in range(10)])
+    tested = np.setdiff1d(np.arange(n, len(y)), trusted)
 
     def ours():
         from fallline.bilevel import example_weights
 
-        return example_weights(X[:3000], labels, (X[trusted], y[trusted])).predict(X[tested])
+        return example_weights(X[:n], labels, (X[trusted], y[trusted])).predict(X[tested])
 
     def peer():
         from cleanlab.classification import CleanLearning
         from sklearn.linear_model import LogisticRegression
 
         cleaner = CleanLearning(LogisticRegression(C=0.1, max_iter=200), seed=0, find_label_issues_kwargs={"n_jobs": 1})
-        return cleaner.fit(np.r_[X[:3000], X[trusted]], np.r_[labels, y[trusted]]).predict(X[tested])
+        return cleaner.fit(np.r_[X[:n], X[trusted]], np.r_[labels, y[trusted]]).predict(X[tested])
 
-    return ours, peer, lambda predicted: np.mean(predicted == y[tested])
+    return ours, peer, lambda predicted: np.mean(predicted != y[tested])
 
 
 def grouped_job(solver, X, y, count):
@@ -101,10 +88,17 @@ def molecules():
     return standardized(table.drop(columns="permeability"))[:, :400], standardized(table[["permeability"]])[:, 0]
 
 
+def postal_areas(count):
+    """The mean income in the postal areas of so many customers of an insurer, from their other 85 figures."""
+    X, y = regression_table("ISLR", "Caravan", "MINKGEM")
+    return X[:count], y[:count]
+
+
 def blocks_job(X, y):
-    """One ridge penalty for 12 regressions, each with 20 rows to fit and 20 to check."""
-    X = X[:480].reshape(2, 12, 20, -1)
-    y = y[:480].reshape(2, 12, 20)
+    """One ridge penalty for many regressions, each with 20 rows to fit and 20 to check."""
+    count = len(y) // 40
+    X = X[: 40 * count].reshape(2, count, 20, -1)
+    y = y[: 40 * count].reshape(2, count, 20)
 
     def upper(log, w, batch):
         return jnp.mean((batch[0] @ w - batch[1]) ** 2)
@@ -114,7 +108,7 @@ def blocks_job(X, y):
 
     def ours():
         problem = fl.bilevel.BilevelBlocks(upper, lower, upper_data=(X[1], y[1]), lower_data=(X[0], y[0]))
-        start = np.zeros(()), np.zeros((12, X.shape[-1]))
+        start = np.zeros(()), np.zeros((count, X.shape[-1]))
         return float(fl.minimize(problem, start, fl.bilevel.multi_block_bilevel(), key=0).x[0])
 
     def error(log):
@@ -147,54 +141,45 @@ def bounds_job(X, y):
     return ours, lambda: minimize(error, np.full(d, 0.1), bounds=[(0, None)] * d).x, error
 
 
-def on_tables(job):
-    return {
-        "Boston": lambda: job(*regression_table("MASS", "Boston", "medv")),
-        "colleges": lambda: job(*regression_table("ISLR", "College", "Outstate")),
-    }
-
-
-def compare_penalties(solver):
+def compare_penalties(solver, task, count, peer, imports=""):
     compare(
         solver.replace("_", "-"),
-        "two ridge penalties",
+        task,
         "validation error",
-        "a grid",
-        {
-            "2,930 houses": lambda: penalties_job(solver, *house_columns()),
-            "165 molecules": lambda: grouped_job(solver, *molecules(), 2),
-        },
+        peer,
+        development=("165 molecules", lambda: grouped_job(solver, *molecules(), count)),
+        new=("500 postal areas", lambda scale: grouped_job(solver, *postal_areas(500 * scale), count)),
+        size="rows",
+        imports=imports,
     )
 
 
-compare_penalties("bilevel_penalty")
-compare_penalties("bo_rep")
-compare(
-    "bo-rep",
-    "50 ridge penalties",
-    "validation error",
-    "Optuna",
-    {
-        "2,930 houses": lambda: grouped_job("bo_rep", *house_columns()[:2], 50),
-        "165 molecules": lambda: grouped_job("bo_rep", *molecules(), 50),
-    },
-    imports="optuna",
-)
+compare_penalties("bilevel_penalty", "two ridge penalties", 2, "a grid")
+compare_penalties("bo_rep", "two ridge penalties", 2, "a grid")
+compare_penalties("bo_rep", "50 ridge penalties", 50, "Optuna", imports="optuna")
 compare(
     "bo-rep",
     "random label noise",
-    "accuracy",
+    "error rate",
     "cleanlab",
-    on_images(label_noise_job),
+    **on_images(label_noise_job),
+    size="images",
+    test_size=TEST_SIZE,
     imports="cleanlab.classification",
-    higher_is_better=True,
 )
-compare("multi-block-bilevel", "a penalty for 12 regressions", "validation error", "a grid", on_tables(blocks_job))
+compare(
+    "multi-block-bilevel",
+    "a penalty for many regressions",
+    "validation error",
+    "a grid",
+    **on_regressions(blocks_job),
+    size="regressions",
+)
 compare(
     "lv-hba",
     "bounds on weights",
     "validation error",
     "SciPy's L-BFGS-B around lsq_linear",
-    on_tables(bounds_job)
-    | {"concrete": lambda: bounds_job(*regression_table("modeldata", "concrete", "compressive_strength"))},
+    **on_regressions(bounds_job),
+    is_limit=True,
 )

@@ -1,16 +1,17 @@
-"""A network 196–32–10 for small images, which trains on the first 4,000 and is tested on the others."""
+"""A network 196–32–10 for small images. It is tested on the last `TEST_SIZE` images, and trains on the others."""
 
 import jax
 import numpy as np
 import optax
 
-TRAINED = 4000
+from benchmarks.jobs.data import TEST_SIZE
 
 
 def initial_weights():
-    draw = np.random.default_rng(0)
+    generator = np.random.default_rng(0)
     return [
-        (np.float32(draw.normal(0, (2 / a) ** 0.5, (a, b))), np.zeros(b, np.float32)) for a, b in ((196, 32), (32, 10))
+        (np.float32(generator.normal(0, (2 / inputs) ** 0.5, (inputs, outputs))), np.zeros(outputs, np.float32))
+        for inputs, outputs in ((196, 32), (32, 10))
     ]
 
 
@@ -23,5 +24,6 @@ def losses(weights, batch):
     return optax.softmax_cross_entropy_with_integer_labels(scores(weights, batch[0]), batch[1])
 
 
-def accuracy(X, y, weights):
-    return np.mean(np.argmax(scores(weights, X[TRAINED:]), axis=1) == y[TRAINED:])
+def error_rate(X, y, weights):
+    """Return the fraction of the test images that the network with these weights gets wrong."""
+    return np.mean(np.argmax(scores(weights, X[-TEST_SIZE:]), axis=1) != y[-TEST_SIZE:])

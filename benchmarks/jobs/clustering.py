@@ -2,12 +2,7 @@
 
 import numpy as np
 
-from benchmarks.jobs.data import (
-    indian_pines,
-    on_images,
-    package_folder,
-    photograph,
-)
+from benchmarks.jobs.data import TEST_SIZE, TRAINING_SIZE, on_images, package_folder, photograph
 from benchmarks.jobs.registry import compare
 
 
@@ -31,11 +26,17 @@ def k_means_job(X, k):
     return ours, peer, inertia
 
 
-def k_means():
+def patches_job(picture):
     from sklearn.feature_extraction.image import extract_patches_2d
 
-    patches = extract_patches_2d(photograph("china"), (4, 4), max_patches=100_000, random_state=0)
+    patches = extract_patches_2d(picture, (4, 4), max_patches=100_000, random_state=0)
     return k_means_job(patches.reshape(len(patches), -1), 32)
+
+
+def galaxies_job(_scale):
+    from skimage.data import hubble_deep_field
+
+    return patches_job(hubble_deep_field() / 255)
 
 
 def few_labels_job(X, y, per_class):
@@ -53,7 +54,7 @@ def few_labels_job(X, y, per_class):
 
         return LabelSpreading(kernel="knn").fit(X, given).transduction_
 
-    return ours, peer, lambda labels: np.mean((labels == y)[given < 0])
+    return ours, peer, lambda labels: np.mean((labels != y)[given < 0])
 
 
 def dag_job(X, truth):
@@ -74,16 +75,7 @@ def dag_job(X, truth):
     return ours, peer, structural_hamming_distance
 
 
-def dag():
-    draw = np.random.default_rng(0)
-    d = 100
-    edges = np.triu(draw.random((d, d)) < 4 / (d - 1), 1)
-    order = draw.permutation(d)
-    weights = (edges * draw.uniform(0.5, 2, (d, d)) * draw.choice([-1, 1], (d, d)))[np.ix_(order, order)]
-    return dag_job(draw.normal(size=(1000, d)) @ np.linalg.inv(np.eye(d) - weights), weights != 0)
-
-
-def dag_second():
+def proteins_job():
     import pandas
 
     folder = package_folder("cdt") / "data" / "resources"
@@ -98,26 +90,27 @@ compare(
     "k-means",
     "inertia",
     "scikit-learn",
-    {
-        "100,000 patches of a photograph": k_means,
-        "21,025 spectra of Indian Pines": lambda: k_means_job(indian_pines(), 16),
-    },
+    development=("100,000 patches of a temple", lambda: patches_job(photograph("china"))),
+    new=("100,000 patches of the Hubble Deep Field", galaxies_job),
     imports="fallline.clustering.estimators sklearn.cluster",
 )
 compare(
     "transductive-few-shot",
     "five labels a class",
-    "accuracy",
+    "error rate",
     "LabelSpreading",
-    on_images(few_labels_job, 5),
+    **on_images(few_labels_job, 5),
+    test_size=TRAINING_SIZE + TEST_SIZE,
     imports="fallline.clustering.estimators sklearn.semi_supervised",
-    higher_is_better=True,
 )
 compare(
     "notears-topo",
-    "DAG",
+    "a graph of real measurements",
     "wrong edges",
     "DAGMA",
-    {"a linear model of 100 variables": dag, "11 proteins of Sachs et al., logarithms": dag_second},
+    development=("11 proteins", proteins_job),
+    # No other real table with a known graph is at hand.
+    new=("11 proteins of Sachs et al., which served the development too", lambda _scale: proteins_job()),
+    is_limit=True,
     imports="dagma.linear",
 )

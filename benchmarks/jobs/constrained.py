@@ -5,16 +5,8 @@ import jax.numpy as jnp
 import numpy as np
 
 import fallline as fl
-from benchmarks.jobs.data import (
-    ames,
-    classes_table,
-    fashion,
-    mnist,
-    r_table,
-    regression_table,
-    standardized,
-)
-from benchmarks.jobs.registry import Sides, compare
+from benchmarks.jobs.data import classes_table, insured_wives, mnist, not_mnist, on_regressions, r_table, standardized
+from benchmarks.jobs.registry import compare
 
 
 def houses_job(X, y, places, strength):
@@ -135,40 +127,46 @@ def balancing_job(X, means):
     return ours, peer, divergence
 
 
-def prices_job(name, columns, places):
-    table = r_table("modeldata", name)
+def local_models_job(table, columns, places):
+    """The last of the `columns` is predicted from the others, by models that vary with the coordinates `places`."""
     both = standardized(table[columns])
     return houses_job(both[:, :-1], both[:, -1], table[places].to_numpy(float), 0.5)
 
 
-def median_prices_job():
-    table, y = ames()
-    return absolute_residuals_job(standardized(table.select_dtypes("number")), y, 1.0)
+def small_letters_job(scale):
+    """Three letters fill a quarter of a black square. The measurement matrix has `scale` times its entries at 28²."""
+    from skimage.transform import resize
+
+    side = round(14 * scale**0.25)
+    letters = [resize(letter.reshape(28, 28), (side, side), order=0) for letter in np.float64(not_mnist(3)[0])]
+    return connected_pixels_job(np.array([np.pad(letter, side // 2) for letter in letters]), 2.5)
 
 
 def controls_job(X, treated):
     return balancing_job(X[treated < 0], X[treated > 0].mean(0))
 
 
-def colleges_job() -> Sides:
-    """Private colleges are weighted to have the mean figures of all colleges."""
-    X, is_private = classes_table("ISLR", "College", "Private")
-    return balancing_job(X[is_private > 0], X.mean(0))
+def wives_job(scale):
+    """A sample of wives is weighted to have the mean figures of all."""
+    X, _ = insured_wives(22_272)
+    return balancing_job(X[: 500 * scale], X.mean(axis=0))
 
 
 compare(
     "network-lasso",
-    "a model for each house",
+    "a model for each place",
     "objective",
     "CVXPY",
-    {
-        "932 in Sacramento": lambda: prices_job(
-            "Sacramento", ["beds", "baths", "sqft", "price"], ["latitude", "longitude"]
+    development=(
+        "932 houses in Sacramento",
+        lambda: local_models_job(
+            r_table("modeldata", "Sacramento"), ["beds", "baths", "sqft", "price"], ["latitude", "longitude"]
         ),
-        "2,930 in Ames": lambda: prices_job(
-            "ames", ["Bedroom_AbvGr", "Full_Bath", "Gr_Liv_Area", "Sale_Price"], ["Latitude", "Longitude"]
-        ),
-    },
+    ),
+    new=(
+        "1,000 earthquakes near Fiji",
+        lambda _scale: local_models_job(r_table("datasets", "quakes"), ["depth", "mag", "stations"], ["lat", "long"]),
+    ),
     imports="cvxpy fallline.federated",
 )
 compare(
@@ -176,12 +174,9 @@ compare(
     "three sparse images",
     "relative error",
     "LassoCV",
-    {
-        "digits of MNIST": lambda: connected_pixels_job(np.float64(mnist()[0][:3]).reshape(-1, 28, 28), 2.5),
-        "sneakers of Fashion-MNIST": lambda: connected_pixels_job(
-            np.float64(fashion(50)[0][[6, 14, 41]]).reshape(-1, 28, 28), 2.5
-        ),
-    },
+    development=("digits of MNIST", lambda: connected_pixels_job(np.float64(mnist()[0][:3]).reshape(-1, 28, 28), 2.5)),
+    new=("letters of notMNIST", small_letters_job),
+    size="entries of the matrix",
     imports="sklearn.linear_model",
 )
 compare(
@@ -189,10 +184,8 @@ compare(
     "sparse median regression",
     "mean absolute residual",
     "CVXPY",
-    {
-        "2,930 houses": median_prices_job,
-        "777 colleges": lambda: absolute_residuals_job(*regression_table("ISLR", "College", "Outstate"), 1.0),
-    },
+    **on_regressions(absolute_residuals_job, 1.0),
+    size="rows",
     imports="cvxpy",
 )
 compare(
@@ -200,10 +193,11 @@ compare(
     "entropy balancing",
     "divergence from equal weights",
     "SciPy's SLSQP",
-    {
-        "LaLonde's 429 controls": lambda: controls_job(*classes_table("MatchIt", "lalonde", "treat", ["re78"])),
-        "471 districts of Boston": lambda: controls_job(*classes_table("MASS", "Boston", "chas", ["medv"])),
-        "565 private colleges": colleges_job,
-    },
+    development=(
+        "LaLonde's 429 controls",
+        lambda: controls_job(*classes_table("MatchIt", "lalonde", "treat", ["re78"])),
+    ),
+    new=("500 wives", wives_job),
+    size="variables",
     imports="scipy.optimize",
 )

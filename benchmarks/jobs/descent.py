@@ -1,8 +1,7 @@
 """Optimizers for finite sums and networks."""
 
 import functools
-import importlib.util
-import inspect
+import math
 import time
 
 import jax
@@ -11,11 +10,15 @@ import numpy as np
 import optax
 
 import fallline as fl
-from benchmarks.jobs.classifier import TRAINED, accuracy, initial_weights, losses
+from benchmarks.jobs.classifier import error_rate, initial_weights, losses
 from benchmarks.jobs.data import (
+    TEST_SIZE,
+    TRAINING_SIZE,
     classes_table,
+    data_folder,
     fashion,
-    mnist,
+    insured_wives,
+    not_mnist,
     on_images,
     small_images,
 )
@@ -47,10 +50,11 @@ def finite_sum_job(X, y):
     return ours, peer, lambda w: value_and_gradient(w)[0]
 
 
-def optimizer_job(name, rates, source):
+def optimizer_job(name, rates, source, width=64, max_steps=math.inf):
     """A character model trains for a fixed CPU time at each of three learning rates; the best one counts.
 
     The clock starts after the second step, so compiling does not shorten the training. The rate falls linearly to 0.
+    With `max_steps`, it trains for so many steps instead.
     """
     import torch
     from torch import nn
@@ -60,17 +64,20 @@ def optimizer_job(name, rates, source):
     pieces = pieces[torch.randperm(len(pieces), generator=torch.Generator().manual_seed(0))]
     held = pieces[:600]
     training = pieces[600:]
-    seconds = 3
+    seconds = 3 if max_steps == math.inf else math.inf
 
     class Transformer(nn.Module):
         def __init__(self):
             super().__init__()
-            self.letters = nn.Embedding(128, 64)
-            self.places = nn.Embedding(32, 64)
-            self.out = nn.Linear(64, 128)
-            layers = (nn.TransformerEncoderLayer(64, 4, 256, 0.0, batch_first=True, norm_first=True) for _ in range(2))
+            self.letters = nn.Embedding(128, width)
+            self.places = nn.Embedding(32, width)
+            self.out = nn.Linear(width, 128)
+            layers = (
+                nn.TransformerEncoderLayer(width, 4, 4 * width, 0.0, batch_first=True, norm_first=True)
+                for _ in range(2)
+            )
             self.layers = nn.ModuleList(layers)
-            self.norm = nn.LayerNorm(64)
+            self.norm = nn.LayerNorm(width)
 
         def forward(self, piece):
             hidden = self.letters(piece[:, :-1]) + self.places.weight
@@ -84,7 +91,7 @@ def optimizer_job(name, rates, source):
         optimizer = kind(model.parameters(), lr=rate)
         steps = 0
         start = None
-        while (spent := 0.0 if start is None else (time.process_time() - start) / seconds) < 1:
+        while (spent := 0.0 if start is None else (time.process_time() - start) / seconds) < 1 and steps < max_steps:
             optimizer.param_groups[0]["lr"] = rate * (1 - spent)
             optimizer.zero_grad()
             model(training[torch.randint(len(training), (16,))]).backward()
@@ -103,8 +110,8 @@ def optimizer_job(name, rates, source):
     return ours, lambda: [train(torch.optim.AdamW, rate) for rate in (3e-3, 1e-2, 3e-2)], np.nanmin
 
 
-def pruning_job(X, y):
-    """A trained network of 784 x 64 x 10 loses 90% of its weights. M-FAC gets 256 gradients at each step."""
+def pruning_job(X, y, width=64):
+    """A trained network 784–`width`–10 loses 90% of its weights. M-FAC gets 256 gradients at each step."""
 
     def loss(params, rows, labels):
         return optax.softmax_cross_entropy_with_integer_labels(scores(params, rows), labels).mean()
@@ -114,7 +121,7 @@ def pruning_job(X, y):
 
     def train(params, mask, steps):
         def step(carry, key):
-            chosen = jax.random.randint(key, (64,), 0, 4000)
+            chosen = jax.random.randint(key, (64,), 0, TRAINING_SIZE)
             updates, state = adam.update(jax.grad(loss)(carry[0], rows[chosen], labels[chosen]), carry[1])
             return (jax.tree.map(lambda p, u, m: (p + u) * m, carry[0], updates, mask), state), None
 
@@ -122,9 +129,9 @@ def pruning_job(X, y):
         return jax.lax.scan(step, (params, adam.init(params)), jax.random.split(jax.random.key(0), steps))[0][0]
 
     draw = np.random.default_rng(0)
-    rows = jnp.asarray(X[:4000])
-    labels = jnp.asarray(y[:4000])
-    shapes = [(784, 64), (64,), (64, 10), (10,)]
+    rows = jnp.asarray(X[:TRAINING_SIZE])
+    labels = jnp.asarray(y[:TRAINING_SIZE])
+    shapes = [(784, width), (width,), (width, 10), (10,)]
     start = [np.float32(draw.normal(size=shape) * (len(shape) - 1) / np.sqrt(shape[0])) for shape in shapes]
     trained = jax.block_until_ready(train(start, [1.0] * 4, 2000))
 
@@ -132,7 +139,7 @@ def pruning_job(X, y):
         from fallline.descent import m_fac_prune
 
         def gradients(params, j):
-            chosen = jax.random.randint(jax.random.key(j), (256, 8), 0, 4000)
+            chosen = jax.random.randint(jax.random.key(j), (256, 8), 0, TRAINING_SIZE)
             return jax.vmap(jax.grad(loss), (None, 0, 0))(params, rows[chosen], labels[chosen])
 
         return jax.block_until_ready(m_fac_prune(trained, gradients, 0.9).params)
@@ -142,7 +149,7 @@ def pruning_job(X, y):
         mask = [np.float32((np.abs(p) > least) | (p.ndim == 1)) for p in map(np.asarray, trained)]
         return jax.block_until_ready(train([np.asarray(p) * m for p, m in zip(trained, mask, strict=True)], mask, 1000))
 
-    return ours, peer, lambda params: np.mean(np.argmax(scores(params, X[4000:]), axis=1) == y[4000:])
+    return ours, peer, lambda params: np.mean(np.argmax(scores(params, X[TRAINING_SIZE:]), axis=1) != y[TRAINING_SIZE:])
 
 
 def help_texts():
@@ -151,26 +158,31 @@ def help_texts():
     return "".join(dict.fromkeys(topics.values()))
 
 
-def source_code():
-    return "".join(
-        inspect.getsource(importlib.import_module(name)) for name in ("argparse", "tarfile", "typing", "pydoc")
-    )
+def film_reviews():
+    """The sentences of SST-2, from the folder `FALLLINE_DATA`."""
+    return (data_folder() / "sst2" / "train.tsv").read_text("utf-8")
 
 
 def adaptive_batches_job(X, y):
-    """Both sides get the gradients of 20 passes over the data."""
+    """Both sides get the gradients of 20 passes over few images. The budget is checked at every step."""
     X = small_images(X)
 
     def train(solver):
-        problem = fl.FiniteSum(losses, (X[:TRAINED], y[:TRAINED]), batch_size=32)
+        problem = fl.FiniteSum(losses, (X[:TRAINING_SIZE], y[:TRAINING_SIZE]), batch_size=32)
         return fl.minimize(
-            problem, initial_weights(), solver, steps=10_000, stop=fl.call_budget(20 * TRAINED / 32), key=0
+            problem,
+            initial_weights(),
+            solver,
+            steps=10_000,
+            stop=fl.call_budget(20 * TRAINING_SIZE / 32),
+            every=1,
+            key=0,
         ).x
 
     return (
         lambda: train(fl.descent.adadagrad()),
         lambda: train(fl.optimizer(optax.adam, learning_rate=1e-3)),
-        functools.partial(accuracy, X, y),
+        functools.partial(error_rate, X, y),
     )
 
 
@@ -213,9 +225,10 @@ def costly_loss_job(X, y):
     return ours, peer, lambda w: evaluate(w)[0]
 
 
-def saddle_job(X, _):
-    """A factor of rank 5 of the pixels' covariance, from the saddle at 0. The peer starts beside it."""
-    matrix = np.cov(small_images(X).T)
+def saddle_job(X):
+    """A factor of rank 5 of the columns' covariance, from the saddle at 0. The peer starts beside it."""
+    matrix = np.cov(X.T)
+    size = 5 * len(matrix)
     matrix /= np.linalg.norm(matrix, 2)
 
     def evaluate(flat):
@@ -224,12 +237,14 @@ def saddle_job(X, _):
         return (residual**2).sum() / 4, (residual @ factor).ravel()
 
     def ours():
-        return fl.minimize(lambda x: evaluate(x)[0], np.zeros(980), fl.descent.perturbed_gradient_descent(0.5), key=0).x
+        return fl.minimize(
+            lambda x: evaluate(x)[0], np.zeros(size), fl.descent.perturbed_gradient_descent(0.5), key=0
+        ).x
 
     def peer():
         from scipy.optimize import minimize
 
-        return minimize(evaluate, np.random.default_rng(0).normal(0, 1e-3, 980), jac=True, method="L-BFGS-B").x
+        return minimize(evaluate, np.random.default_rng(0).normal(0, 1e-3, size), jac=True, method="L-BFGS-B").x
 
     return ours, peer, lambda x: evaluate(x)[0]
 
@@ -251,55 +266,69 @@ def batch_curvature_job(X, _):
 
 
 def on_tables(job):
+    """Return the data sets of `job(columns, classes)`, as keywords of `compare`."""
     return {
-        "5,000 phone contracts": lambda: job(*classes_table("modeldata", "mlc_churn", "churn", ["state"])),
-        "4,039 credits": lambda: job(*classes_table("modeldata", "credit_data", "Status")),
+        "development": ("4,039 credits", lambda: job(*classes_table("modeldata", "credit_data", "Status"))),
+        "new": ("insurance of 2,200 wives", lambda scale: job(*insured_wives(2200 * scale))),
+        "size": "rows",
     }
 
 
-def compare_optimizer(tool, name, rates):
+def compare_optimizer(tool, name, rates, is_limit=False):
+    def train_wider_model(scale):
+        width = 4 * round(16 * scale**0.5)  # a multiple of the number of heads
+        return optimizer_job(name, rates[:1], film_reviews(), width, max_steps=60)
+
     compare(
         tool,
         "a small transformer at equal time",
         "held-out loss",
         "AdamW",
-        {
-            "Python's help texts": lambda: optimizer_job(name, rates, help_texts()),
-            "Python's library": lambda: optimizer_job(name, rates, source_code()),
-        },
+        development=("Python's help texts", lambda: optimizer_job(name, rates, help_texts())),
+        new=("film reviews, by character", lambda _scale: optimizer_job(name, rates, film_reviews())),
+        size="weights",
+        scaled=train_wider_model,
+        is_limit=is_limit,
         imports="torch._dynamo fallline.compat.torch",
     )
 
 
 compare_optimizer("psgd-lie-groups", "PSGD", (3e-3, 1e-2, 3e-2))
 compare_optimizer("diffgrad", "DiffGrad", (3e-3, 1e-2, 3e-2))
-compare_optimizer("m-fac", "MFAC", (0.03, 0.1, 0.3))
+compare_optimizer("m-fac", "MFAC", (0.03, 0.1, 0.3), is_limit=True)
 compare(
     "m-fac",
-    "M-FAC pruning",
-    "accuracy",
+    "pruning",
+    "error rate",
     "fine-tuning",
-    {
-        "a network for MNIST": lambda: pruning_job(*mnist()),
-        "a network for Fashion-MNIST": lambda: pruning_job(*fashion(10_000)),
-    },
-    higher_is_better=True,
+    development=("a network for Fashion-MNIST", lambda: pruning_job(*fashion(TRAINING_SIZE + TEST_SIZE))),
+    new=("a network for notMNIST", lambda scale: pruning_job(*not_mnist(TRAINING_SIZE + TEST_SIZE), 64 * scale)),
+    size="weights",
+    test_size=TEST_SIZE,
 )
 compare(
     "rapgrad-rapdual",
     "a non-convex penalty",
     "objective",
     "SciPy's L-BFGS-B",
-    on_tables(finite_sum_job),
+    **on_tables(finite_sum_job),
     imports="scipy.optimize",
 )
-compare("adadagrad", "20 passes", "accuracy", "Adam", on_images(adaptive_batches_job), higher_is_better=True)
+compare(
+    "adadagrad",
+    "20 passes over 4,000 images",
+    "error rate",
+    "Adam",
+    **on_images(adaptive_batches_job),
+    test_size=TEST_SIZE,
+    is_limit=True,
+)
 compare(
     "last-iterate",
     "a support vector machine",
     "objective",
     "SGDClassifier",
-    on_tables(hinge_job),
+    **on_tables(hinge_job),
     imports="sklearn.linear_model",
 )
 compare(
@@ -307,7 +336,7 @@ compare(
     "five gradients of the loss",
     "log loss",
     "SciPy's L-BFGS-B",
-    on_tables(costly_loss_job),
+    **on_tables(costly_loss_job),
     imports="scipy.optimize",
 )
 compare(
@@ -315,7 +344,9 @@ compare(
     "a factorization from 0",
     "objective",
     "SciPy's L-BFGS-B",
-    on_images(saddle_job),
+    development=("Fashion-MNIST", lambda: saddle_job(small_images(fashion(5000)[0]))),
+    new=("notMNIST", lambda scale: saddle_job(not_mnist(5000)[0][:, : round(196 * scale**0.5)])),
+    size="entries of the matrix",
     imports="scipy.optimize",
 )
 compare(
@@ -323,5 +354,6 @@ compare(
     "curvature of batches",
     "relative error",
     "a measurement on five batches",
-    on_images(batch_curvature_job),
+    **on_images(batch_curvature_job),
+    size="images",
 )

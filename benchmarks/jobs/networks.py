@@ -5,13 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 
 import fallline as fl
-from benchmarks.jobs.data import (
-    indian_pines,
-    on_images,
-    package_folder,
-    regression_table,
-    small_images,
-)
+from benchmarks.jobs.data import TEST_SIZE, TRAINING_SIZE, fashion, not_mnist, on_images, on_regressions, small_images
 from benchmarks.jobs.registry import compare
 
 
@@ -58,37 +52,6 @@ def layer_spectra_job(names_and_sides):
     return ours, peer, error
 
 
-def land_cover_job(image, survey, known):
-    """The pixels of `known` have labels; the other surveyed ones are the test. All labels go into the training."""
-    tested = ~known & (survey > 0)
-    known = known & (survey > 0)
-
-    def ours():
-        from fallline.networks import freenet
-
-        return np.asarray(freenet(image, survey * known, held_out=0).labels)[tested]
-
-    def peer():
-        from scipy.ndimage import uniform_filter
-        from sklearn.svm import SVC
-
-        means = uniform_filter(image, (5, 5, 1))
-        means = (means - means.mean(axis=(0, 1))) / means.std(axis=(0, 1))
-        return SVC(C=100).fit(means[known], survey[known]).predict(means[tested])
-
-    return ours, peer, lambda guess: np.mean(guess == survey[tested])
-
-
-def some_of_each(survey, count):
-    """At most `count` pixels of each class, and at most half of it."""
-    draw = np.random.default_rng(0)
-    known = np.zeros(survey.shape, bool)
-    for kind in range(1, survey.max() + 1):
-        places = draw.permutation(np.flatnonzero(survey == kind))
-        known.flat[places[: min(count, len(places) // 2)]] = True
-    return known
-
-
 def hardening_job(X, y, radius, passes):
     """The same loop in PyTorch with seven steps of attack on either side; the test has 40 steps of the plain attack."""
     import torch
@@ -96,6 +59,8 @@ def hardening_job(X, y, radius, passes):
 
     X = torch.tensor(X)
     y = torch.tensor(y).long()
+
+    training_size = len(y) - TEST_SIZE
 
     def loss(model, x, y):
         return nn.functional.cross_entropy(model(x), y)
@@ -112,7 +77,7 @@ def hardening_job(X, y, radius, passes):
         model = nn.Sequential(nn.Linear(784, 128), nn.ReLU(), nn.Linear(128, 10))
         optimizer = torch.optim.Adam(model.parameters(), 2e-3)
         for _ in range(passes):
-            for rows in torch.randperm(4000).reshape(-1, 50):
+            for rows in torch.randperm(training_size).reshape(-1, 50):
                 value = loss(model, X[rows], y[rows])
                 optimizer.zero_grad()
                 value.backward()
@@ -124,31 +89,29 @@ def hardening_job(X, y, radius, passes):
 
         return train(adversarial(loss, radius, lower=0, upper=1))
 
-    def accuracy(model):
-        return float((model(worst(model, X[4000:], y[4000:], 40)).argmax(1) == y[4000:]).float().mean())
+    def error_rate(model):
+        attacked = worst(model, X[training_size:], y[training_size:], 40)
+        return float((model(attacked).argmax(1) != y[training_size:]).float().mean())
 
-    return ours, lambda: train(lambda model, x, y: loss(model, worst(model, x, y, 7), y)), accuracy
-
-
-def pines_job():
-    survey = np.load(package_folder("tensorly") / "datasets/data/Indian_pines_gt.npy").astype(int)
-    return land_cover_job(np.float32(1000 * indian_pines()).reshape(145, 145, -1), survey, some_of_each(survey, 50))
+    return ours, lambda: train(lambda model, x, y: loss(model, worst(model, x, y, 7), y)), error_rate
 
 
-def train_perceptron(X, y, seed):
+def train_perceptron(X, y, width, seed):
     from sklearn.neural_network import MLPClassifier
 
-    return MLPClassifier((128,), learning_rate_init=5e-3, max_iter=10, random_state=seed).fit(X[:4000], y[:4000])
+    return MLPClassifier((width,), learning_rate_init=5e-3, max_iter=10, random_state=seed).fit(
+        X[:TRAINING_SIZE], y[:TRAINING_SIZE]
+    )
 
 
-def one_shot_pruning_job(X, y):
-    """A trained network 196–128–10 loses 80% of its weights, without retraining. Ours sees 1,000 images."""
+def one_shot_pruning_job(X, y, width):
+    """A trained network 196–`width`–10 loses 80% of its weights, without retraining. Ours sees 1,000 images."""
     import torch
     from torch.nn.utils import prune
 
-    trained = train_perceptron(small_images(X), y, 0)
+    trained = train_perceptron(small_images(X), y, width, 0)
     X = torch.tensor(small_images(X))
-    model = torch.nn.Sequential(torch.nn.Linear(196, 128), torch.nn.ReLU(), torch.nn.Linear(128, 10))
+    model = torch.nn.Sequential(torch.nn.Linear(196, width), torch.nn.ReLU(), torch.nn.Linear(width, 10))
     for layer, weights, bias in zip(model[::2], trained.coefs_, trained.intercepts_, strict=True):
         layer.load_state_dict({"weight": torch.tensor(weights.T), "bias": torch.tensor(bias)})
 
@@ -159,17 +122,17 @@ def one_shot_pruning_job(X, y):
         prune.global_unstructured([(layer, "weight") for layer in model[::2]], prune.L1Unstructured, amount=0.8)
         return model
 
-    return ours, peer, lambda pruned: np.mean(pruned(X[4000:]).argmax(1).numpy() == y[4000:])
+    return ours, peer, lambda pruned: np.mean(pruned(X[TRAINING_SIZE:]).argmax(1).numpy() != y[TRAINING_SIZE:])
 
 
-def matching_job(X, y):
-    """A partner for each hidden unit of two trainings."""
+def matching_job(X, y, width):
+    """A partner for each hidden unit of two trainings. The error is 1 minus their mean correlation."""
     X = small_images(X)
-    networks = [train_perceptron(X, y, seed) for seed in range(2)]
+    networks = [train_perceptron(X, y, width, seed) for seed in range(2)]
     layers = [np.maximum(X @ network.coefs_[0] + network.intercepts_[0], 0) for network in networks]
 
     def correlate():
-        return np.nan_to_num(np.corrcoef(*layers, rowvar=False)[:128, 128:])
+        return np.nan_to_num(np.corrcoef(*layers, rowvar=False)[:width, width:])
 
     def peer():
         from scipy.optimize import linear_sum_assignment
@@ -179,13 +142,13 @@ def matching_job(X, y):
     return (
         lambda: fl.landscape.match_units(*layers).one_to_one.partners,
         peer,
-        lambda partners: np.mean((partners >= 0) * correlate()[np.arange(128), partners]),
+        lambda partners: 1 - np.mean((partners >= 0) * correlate()[np.arange(width), partners]),
     )
 
 
-def stability_job(X, _):
-    """The largest step size at which SGD on single rows is stable in the mean square, for a linear fit of 40 images."""
-    X = np.float64(X[:40])
+def stability_job(images):
+    """The largest step size at which SGD on single rows is stable in the mean square, for a linear fit of images."""
+    X = np.float64(images)
 
     def ours():
         found = fl.landscape.dynamical_stability(
@@ -196,19 +159,20 @@ def stability_job(X, _):
     def peer():
         left, values, _ = np.linalg.svd(X, full_matrices=False)
         squares = np.array([np.outer(row, row) / np.hypot.outer(values, values) for row in left * values])
-        return np.linalg.norm(squares.reshape(40, -1), 2) ** -2
+        return np.linalg.norm(squares.reshape(len(X), -1), 2) ** -2
 
     return ours, peer, lambda step: max(abs(step / peer() - 1), 0.01)
 
 
 def polishing_job(X, y):
-    """The minimum of a network of four ReLUs with weight decay on 200 rows, from a random start."""
+    """The minimum of a network of four ReLUs with weight decay on a third of the rows, from a random start."""
     jax.config.update("jax_enable_x64", True)
-    rows = np.c_[X[:200], np.ones(200)]
+    n = len(y) // 3
+    rows = np.c_[X[:n], np.ones(n)]
     start = np.random.default_rng(0).normal(0, 0.3, 4 * rows.shape[1] + 4)
 
     def loss(w):
-        return jnp.mean((jax.nn.relu(rows @ w[4:].reshape(-1, 4)) @ w[:4] - y[:200]) ** 2) + 0.01 * w @ w
+        return jnp.mean((jax.nn.relu(rows @ w[4:].reshape(-1, 4)) @ w[:4] - y[:n]) ** 2) + 0.01 * w @ w
 
     def peer():
         from scipy.optimize import minimize
@@ -218,10 +182,13 @@ def polishing_job(X, y):
     return lambda: fl.minimize(loss, peer(), fl.landscape.polish()).x, peer, loss
 
 
-def on_tables(job):
+def on_wider_networks(job):
+    """Return the data sets of `job(pixels, labels, width)`, as keywords of `compare`. The scale widens the network."""
+    count = TRAINING_SIZE + TEST_SIZE
     return {
-        "1,030 mixtures of concrete": lambda: job(*regression_table("modeldata", "concrete", "compressive_strength")),
-        "777 colleges": lambda: job(*regression_table("ISLR", "College", "Outstate")),
+        "development": ("Fashion-MNIST", lambda: job(*fashion(count), 128)),
+        "new": ("notMNIST", lambda scale: job(*not_mnist(count), 128 * scale)),
+        "size": "hidden units",
     }
 
 
@@ -230,7 +197,8 @@ compare(
     "a small network",
     "held-out RMSE",
     "MLPRegressor",
-    on_tables(small_network_job),
+    **on_regressions(small_network_job),
+    size="rows",
     imports="sklearn.neural_network",
 )
 compare(
@@ -238,59 +206,61 @@ compare(
     "spectra of ResNet-18",
     "relative error, from 0.0001 on",
     "NumPy's fft2 and svd",
-    {
-        "a layer of each stage": lambda: layer_spectra_job([(f"layer{k + 1}.1.conv1", 56 >> k) for k in range(4)]),
-        "three other layers": lambda: layer_spectra_job([(f"layer{k + 1}.0.conv2", 56 >> k) for k in range(3)]),
-    },
-)
-compare(
-    "freenet",
-    "land cover",
-    "accuracy",
-    "an SVM on local means",
-    {"Indian Pines": pines_job},
-    imports="sklearn.svm",
-    higher_is_better=True,
+    development=(
+        "a layer of each stage",
+        lambda: layer_spectra_job([(f"layer{k + 1}.1.conv1", 56 >> k) for k in range(4)]),
+    ),
+    new=(
+        "two other layers",
+        lambda scale: layer_spectra_job([(f"layer{k + 1}.1.conv2", round(32 * scale**0.5) >> k) for k in range(2)]),
+    ),
+    size="pixels",
 )
 compare(
     "robust-training",
     "adversarial training",
-    "accuracy under attack",
+    "error rate under attack",
     "a PGD loop in PyTorch",
-    on_images(hardening_job, 0.1, 8),
+    **on_images(hardening_job, 0.1, 8),
+    size="images",
+    test_size=TEST_SIZE,
     imports="torch._dynamo",
-    higher_is_better=True,
 )
 compare(
     "global-magnitude-pruning",
     "pruning without retraining",
-    "accuracy",
+    "error rate",
     "torch.nn.utils.prune",
-    on_images(one_shot_pruning_job),
+    **on_wider_networks(one_shot_pruning_job),
+    order=3,
+    test_size=TEST_SIZE,
     imports="torch._dynamo sklearn.neural_network",
-    higher_is_better=True,
 )
 compare(
     "convergent-learning",
     "matching units",
-    "mean correlation",
+    "1 − mean correlation",
     "SciPy's linear_sum_assignment",
-    on_images(matching_job),
+    **on_wider_networks(matching_job),
+    order=2,
     imports="sklearn.neural_network",
-    higher_is_better=True,
 )
 compare(
     "dynamical-stability",
     "the largest stable step",
     "relative error, from 0.01 on",
     "the closed form in NumPy",
-    on_images(stability_job),
+    development=("Fashion-MNIST", lambda: stability_job(fashion(40)[0])),
+    new=("notMNIST", lambda scale: stability_job(not_mnist(20 * scale)[0])),
+    size="images",
+    order=3,
 )
 compare(
     "relu-local-optimality",
     "`polish` after L-BFGS",
     "objective",
     "SciPy's L-BFGS-B",
-    on_tables(polishing_job),
+    **on_regressions(polishing_job),
+    size="rows",
     imports="scipy.optimize",
 )

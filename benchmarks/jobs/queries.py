@@ -4,12 +4,7 @@ import jax.numpy as jnp
 import numpy as np
 
 import fallline as fl
-from benchmarks.jobs.data import (
-    on_images,
-    r_table,
-    standardized,
-    tiles_of_scenes,
-)
+from benchmarks.jobs.data import TRAINING_SIZE, not_mnist, on_images, r_table, standardized
 from benchmarks.jobs.registry import compare
 
 
@@ -39,17 +34,19 @@ def stream_job(X, y):
     return ours, peer, np.mean
 
 
-def queries_job(X, y, reach, count):
+def queries_job(X, y, radius, count):
     """Ours is set as in `examples/fool_a_classifier.py`. The peer flips random blocks of pixels, and keeps what helps.
 
     A failure counts as 5,000 queries.
     """
     from sklearn.neural_network import MLPClassifier
 
-    network = MLPClassifier((64,), learning_rate_init=3e-3, max_iter=10, random_state=0).fit(X[:4000], y[:4000])
+    network = MLPClassifier((64,), learning_rate_init=3e-3, max_iter=10, random_state=0).fit(
+        X[:TRAINING_SIZE], y[:TRAINING_SIZE]
+    )
     first, second = network.coefs_
     bias, offset = network.intercepts_
-    victims = [i for i in range(4000, len(y)) if network.predict(X[i : i + 1])[0] == y[i]][:count]
+    victims = [i for i in range(TRAINING_SIZE, len(y)) if network.predict(X[i : i + 1])[0] == y[i]][:count]
 
     def attacked(attack):
         needed = []
@@ -61,7 +58,7 @@ def queries_job(X, y, reach, count):
                 leads.append(float(scores[label] - np.delete(scores, label).max()))
                 return leads[-1]
 
-            attack(lead, X[i], np.clip(X[i] - reach, 0, 1), np.clip(X[i] + reach, 0, 1))
+            attack(lead, X[i], np.clip(X[i] - radius, 0, 1), np.clip(X[i] + radius, 0, 1))
             needed.append(min([*np.flatnonzero(np.array(leads) < 0) + 1, 5000]))
         return needed
 
@@ -123,21 +120,28 @@ def flights_job():
     return stream_job(X, table["dep_delay"].to_numpy() > 15)
 
 
-def rain_job():
-    table = r_table("nycflights13", "weather")[["temp", "dewp", "humid", "wind_speed", "visib", "precip"]].dropna()
-    return stream_job(standardized(table)[:-1], table["precip"].to_numpy()[1:] > 0)
+def crashes_job(scale):
+    table = r_table("DAAG", "nassCDS").dropna().iloc[: 2600 * scale]
+    X = standardized(table[["dvcat", "airbag", "seatbelt", "frontal", "sex", "ageOFocc", "yearVeh"]])
+    return stream_job(X, table["injSeverity"].to_numpy() >= 3)
 
 
-def periods_job(name):
-    """The four frequencies whose sinusoids leave the least of a series' variance."""
-    y = standardized(r_table("datasets", name)[["value"]])[:, 0]
+def repeated_pixels_job(scale):
+    """Two attacks on images whose pixels are repeated `scale` times. Only our side can run."""
+    X, y = not_mnist(TRAINING_SIZE + 20)
+    return queries_job(np.tile(X, scale), y, 0.1, 2)
+
+
+def periods_job(name, count):
+    """The `count` frequencies whose sinusoids leave the least of the variance of a series' last 300 values."""
+    y = standardized(r_table("datasets", name)[["value"]].iloc[-300:])[:, 0]
 
     def misfit(frequencies):
         angles = np.outer(np.arange(len(y)), frequencies)
         waves = np.c_[np.sin(angles), np.cos(angles)]
         return np.mean((waves @ np.linalg.lstsq(waves, y)[0] - y) ** 2)
 
-    return black_box_job(misfit, np.zeros(4), np.full(4, np.pi), 3000)
+    return black_box_job(misfit, np.zeros(count), np.full(count, np.pi), 3000)
 
 
 compare(
@@ -145,7 +149,9 @@ compare(
     "a stream",
     "mean log loss",
     "river",
-    {"50,000 late or punctual flights": flights_job, "rain in the next of 26,000 hours": rain_job},
+    development=("50,000 late or punctual flights", flights_job),
+    new=("injuries in 2,600 crashes", crashes_job),
+    size="rows",
     imports="river.linear_model",
 )
 compare(
@@ -153,13 +159,18 @@ compare(
     "ten black-box attacks",
     "mean number of queries",
     "a search by random squares",
-    on_images(queries_job, 0.1, 10) | {"photographs of 10 scenes": lambda: queries_job(*tiles_of_scenes(), 0.03, 10)},
+    **on_images(queries_job, 0.1, 10),
+    size="pixels",
+    scaled=repeated_pixels_job,
 )
 compare(
     "consensus-based-optimization",
     "four periods by `search`",
     "variance left",
     "CMA-ES",
-    {"sunspots": lambda: periods_job("sunspot.year"), "lynxes": lambda: periods_job("lynx")},
+    development=("sunspots", lambda: periods_job("sunspot.year", 4)),
+    new=("tree rings", lambda scale: periods_job("treering", 4 * scale)),
+    size="variables",
+    order=2,
     imports="cma",
 )

@@ -3,48 +3,60 @@
 from __future__ import annotations
 
 import dataclasses
+import importlib
+import pkgutil
 from collections.abc import Callable
+from pathlib import Path
 
 Sides = tuple[Callable[[], object], Callable[[], object], Callable[[object], float]]
-"""Our call, the peer's, and the quality of what either returns."""
-
-DATA_SETS = ("first", "second", "third")
+"""Our call, the peer's, and the error of what either returns. A lower error is better."""
 
 
 @dataclasses.dataclass(frozen=True)
 class Job:
-    """One comparison on one data set. `tool` is an id of the catalog; `imports` are loaded before the clock starts."""
+    """One task of a tool, with the data that the tool was developed on and data that are new to it.
+
+    **Attributes:**
+    - `tool`: an id of the catalog.
+    - `measure`: what the error is.
+    - `development`, `new`: the name of a data set, and a function that builds the sides on it. That of the new data
+      takes a scale, which is 1 for the standing.
+    - `size`: what the scale multiplies, or None if the job is not run at ten times its size.
+    - `order`: the exponent of the scale in the method's known cost.
+    - `scaled`: builds the sides for measuring growth, where the new data cannot be scaled.
+    - `test_size`: the number of examples behind an error rate, which sets its standard error.
+    - `is_limit`: whether the job is outside what the method's paper is for. Then it decides no standing.
+    - `imports`: modules to load before the clock starts, separated by spaces.
+    """
 
     tool: str
-    title: str
-    data_set: str
-    make: Callable[[], Sides]
+    task: str
     measure: str
     peer: str
-    imports: tuple[str, ...]
-    higher_is_better: bool
-
-    @property
-    def task(self) -> str:
-        """The title without the data set."""
-        return self.title.partition(":")[0]
+    development: tuple[str, Callable[[], Sides]]
+    new: tuple[str, Callable[[int], Sides]]
+    size: str | None = None
+    order: float = 1
+    scaled: Callable[[int], Sides] | None = None
+    test_size: int | None = None
+    is_limit: bool = False
+    imports: str = ""
 
 
 JOBS: list[Job] = []
 
 
-def compare(
-    tool: str,
-    task: str,
-    measure: str,
-    peer: str,
-    data: dict[str, Callable[[], Sides]],
-    *,
-    imports: str = "",
-    higher_is_better: bool = False,
-    after: int = 0,
-) -> None:
-    """Register a task for its data sets, in their order. `after` counts the sets that the tool has met before these."""
-    for place, (name, make) in enumerate(data.items(), after):
-        data_set = DATA_SETS[min(place, len(DATA_SETS) - 1)]
-        JOBS.append(Job(tool, f"{task}: {name}", data_set, make, measure, peer, (*imports.split(),), higher_is_better))
+def compare(tool: str, task: str, measure: str, peer: str, **details: object) -> None:
+    """Register a job. `details` are the other attributes of `Job`."""
+    JOBS.append(Job(tool, task, measure, peer, **details))
+
+
+def load_jobs(tools: list[str]) -> list[Job]:
+    """Import the modules that register jobs, and return the jobs of these tools, or all for an empty list."""
+    for module in pkgutil.walk_packages([str(Path(__file__).parent)], f"{__package__}."):
+        importlib.import_module(module.name)
+
+    unknown = set(tools) - {job.tool for job in JOBS}
+    if unknown:
+        raise SystemExit(f"There is no job for {', '.join(sorted(unknown))}.")
+    return [job for job in JOBS if not tools or job.tool in tools]

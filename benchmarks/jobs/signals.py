@@ -6,13 +6,7 @@ import jax.numpy as jnp
 import numpy as np
 
 import fallline as fl
-from benchmarks.jobs.data import (
-    cameraman,
-    fashion,
-    gray_square,
-    on_images,
-    pose_graph,
-)
+from benchmarks.jobs.data import cameraman, mnist, not_mnist, pose_graph, retina
 from benchmarks.jobs.registry import Sides, compare
 
 
@@ -72,10 +66,10 @@ def turned_digits_job(X, y, digit, count):
             mean = np.mean(spectra * np.exp(2j * np.pi / 36 * shifts[:, None, None] * np.arange(19)), axis=0)
         return shifts
 
-    def upright(shifts):
-        return max(np.mean((shifts - truth - common) % 36 <= 6) for common in range(36))
+    def fraction_turned(shifts):
+        return min(np.mean((shifts - truth - common) % 36 > 6) for common in range(36))
 
-    return ours, peer, upright
+    return ours, peer, fraction_turned
 
 
 def phase_retrieval_job(image):
@@ -196,18 +190,18 @@ def deblurring_job(method, scene, width, noise):
     return {"prior": with_a_prior, "unrolled": unrolled}[method], peer, error
 
 
-def demixing_job(image):
-    """Four senders each spread a row of 64 pixels over 2,048 samples. The channels have 8 taps, and 1% of noise."""
+def demixing_job(image, samples=2048):
+    """Four senders each spread a row of 64 pixels over the samples. The channels have 8 taps, and 1% of noise."""
     draw = np.random.default_rng(0)
     signals = image[8::16]
-    codes = draw.normal(size=(4, 2048, 64))
+    codes = draw.normal(size=(4, samples, 64))
     delayed = np.array([np.roll(codes, k, axis=1) for k in range(8)])
     data = np.einsum("ksmn,sk,sn->m", delayed, draw.normal(size=(4, 8)), signals)
-    data += 0.01 * data.std() * draw.normal(size=2048)
+    data += 0.01 * data.std() * draw.normal(size=samples)
 
     def peer():
         def solve(design):
-            rows = design.reshape(2048, -1)
+            rows = design.reshape(samples, -1)
             return np.linalg.solve(rows.T @ rows, data @ rows).reshape(4, -1)
 
         found = np.linalg.svd(np.einsum("ksmn,m->skn", delayed, data))[2][:, 0]
@@ -223,44 +217,41 @@ def demixing_job(image):
     return lambda: np.asarray(fl.recovery.nonconvex_demixing(codes, data, 8).signal), peer, error
 
 
-def on_photographs(job: Callable[[np.ndarray], Sides]) -> dict[str, Callable[[], Sides]]:
-    """The two data sets for a job on a gray image of 256 x 256 pixels."""
-
-    def with_cameraman() -> Sides:
-        from skimage.data import camera
-
-        return job(camera()[::2, ::2] / 255)
-
-    return {"a temple, 256²": lambda: job(gray_square(256)), "a cameraman, 256²": with_cameraman}
+def on_photographs(job: Callable[[np.ndarray], Sides], side: int = 256) -> dict[str, object]:
+    """Return the data sets of a job on a gray square image, as keywords of `compare`. The scale adds pixels."""
+    return {
+        "development": (f"a cameraman, {side}²", lambda: job(cameraman(side))),
+        "new": (f"a retina, {side}²", lambda scale: job(retina(round(side * scale**0.5)))),
+    }
 
 
 compare(
     "phase-synchronization",
     "a robot's headings",
-    "weighted squared misfit",
+    "weighted squared residual",
     "SciPy's spsolve",
-    {
-        "1,728 poses in an office": lambda: headings_job("intel.g2o"),
-        "15,115 poses in Freiburg": lambda: headings_job("ais2klinik.g2o"),
-    },
+    development=("1,728 poses in an office", lambda: headings_job("intel.g2o")),
+    new=("1,045 poses at MIT", lambda _scale: headings_job("CSAIL.g2o")),
+    size="poses",
+    scaled=lambda scale: headings_job("CSAIL.g2o" if scale == 1 else "city10000.g2o"),
     imports="scipy.sparse.linalg",
 )
 compare(
     "joint-alignment",
     "300 turned images",
-    "share within 30 degrees",
+    "fraction off by over 30 degrees",
     "alignment with the mean",
-    # The dresses of the second set look alike upside down: the true angles have a lower total score than either answer.
-    on_images(turned_digits_job, 3, 300)
-    | {"ankle boots of Fashion-MNIST": lambda: turned_digits_job(*fashion(5000), 9, 300)},
-    higher_is_better=True,
+    development=("threes of MNIST", lambda: turned_digits_job(*mnist(), 3, 300)),
+    new=("letters A of notMNIST", lambda scale: turned_digits_job(*not_mnist(10_000), 0, round(300 * scale**0.5))),
+    size="pairs",
+    test_size=300,
 )
 compare(
     "phase-retrieval",
     "phase retrieval",
     "relative error",
     "Gerchberg-Saxton",
-    on_photographs(phase_retrieval_job),
+    **on_photographs(phase_retrieval_job),
     imports="scipy.fft",
 )
 compare(
@@ -268,7 +259,8 @@ compare(
     "blind deconvolution",
     "relative error",
     "L-BFGS",
-    on_photographs(deconvolution_job),
+    **on_photographs(deconvolution_job),
+    size="pixels",
     imports="scipy.optimize",
 )
 compare(
@@ -276,17 +268,17 @@ compare(
     "four senders",
     "relative error",
     "alternating least squares",
-    {"a temple": lambda: demixing_job(gray_square(64)), "a cameraman": lambda: demixing_job(cameraman(64))},
+    development=("a cameraman", lambda: demixing_job(cameraman(64))),
+    new=("a retina", lambda scale: demixing_job(retina(64), 2048 * scale)),
+    size="samples",
 )
 compare(
     "learned-proximal-networks",
-    "deblurring with a prior",
+    "deblurring with a prior from unrelated photographs",
     "RMSE",
     "scikit-image's Wiener filter",
-    {
-        "a cameraman, 256²": lambda: deblurring_job("prior", cameraman(256), 1.5, 0.02),
-        "a temple, 256²": lambda: deblurring_job("prior", gray_square(256), 1.5, 0.02),
-    },
+    **on_photographs(lambda scene: deblurring_job("prior", scene, 1.5, 0.02)),
+    is_limit=True,
     imports="skimage.restoration.deconvolution",
 )
 compare(
@@ -294,9 +286,8 @@ compare(
     "unrolled deblurring",
     "RMSE",
     "scikit-image's Wiener filter",
-    {
-        "a cameraman, 128²": lambda: deblurring_job("unrolled", cameraman(128), 1.5, 0.02),
-        "a temple, 128²": lambda: deblurring_job("unrolled", gray_square(128), 1.5, 0.02),
-    },
+    **on_photographs(lambda scene: deblurring_job("unrolled", scene, 1.5, 0.02), 128),
+    size="pixels",
+    scaled=lambda scale: deblurring_job("unrolled", retina(round(40 * scale**0.5)), 1.5, 0.02),
     imports="skimage.restoration.deconvolution",
 )

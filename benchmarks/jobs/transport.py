@@ -2,12 +2,7 @@
 
 import numpy as np
 
-from benchmarks.jobs.data import (
-    on_images,
-    photograph,
-    r_table,
-    standardized,
-)
+from benchmarks.jobs.data import TEST_SIZE, on_images, photograph, r_table, standardized
 from benchmarks.jobs.registry import compare
 
 
@@ -38,26 +33,6 @@ def transport_job(x, y, eta=None):
 def colors(*pictures):
     draw = np.random.default_rng(0)
     return [draw.choice(picture.reshape(-1, 3), 5000, replace=False) for picture in pictures]
-
-
-def transport():
-    return transport_job(*colors(photograph("china"), photograph("flower")))
-
-
-def transport_second():
-    from skimage.data import astronaut, coffee
-
-    return transport_job(*colors(astronaut() / 255, coffee() / 255))
-
-
-def smooth_transport():
-    return transport_job(*colors(photograph("china"), photograph("flower")), eta=100)
-
-
-def smooth_transport_second():
-    from skimage.data import astronaut, coffee
-
-    return transport_job(*colors(astronaut() / 255, coffee() / 255), eta=100)
 
 
 def new_points_job(x, y, new_x, new_y):
@@ -106,11 +81,12 @@ def few_partners_job(x, y, k):
     return ours, peer, objective
 
 
-def map_job(sources, targets):
+def map_job(sources, targets, count=2000):
+    """The map is learned from `count` points of each kind, and judged on 2,000 more."""
     draw = np.random.default_rng(0)
-    x = draw.choice(sources, (2, 2000))
-    y = draw.choice(targets, (2, 2000))
-    return new_points_job(x[0], y[0], x[1], y[1])
+    x = draw.choice(sources, count + 2000)
+    y = draw.choice(targets, count + 2000)
+    return new_points_job(x[:count], y[:count], x[count:], y[count:])
 
 
 def diamonds_job():
@@ -119,38 +95,50 @@ def diamonds_job():
     return map_job(points[table["cut"] == "Premium"], points[table["cut"] == "Ideal"])
 
 
-compare(
-    "sinkhorn-newton-sparse",
-    "transport",
-    "marginal error",
-    "POT",
-    {"5,000 colors, the default η": transport, "5,000 colors of other photographs": transport_second},
-    imports="ot",
-)
-compare(
-    "sinkhorn-newton-sparse",
-    "transport",
-    "marginal error",
-    "POT",
-    {"5,000 colors, η = 100": smooth_transport, "5,000 colors of other photographs, η = 100": smooth_transport_second},
-    imports="ot",
-)
+def films_job(scale):
+    table = r_table("ggplot2movies", "movies")
+    points = standardized(np.log(table[["year", "length", "rating", "votes"]]))
+    return map_job(points[table["Comedy"] == 1], points[table["Drama"] == 1], 2000 * scale)
+
+
+def compare_transport(task, eta):
+    def on_new_colors(_scale):
+        from skimage.data import immunohistochemistry, stereo_motorcycle
+
+        return transport_job(*colors(immunohistochemistry() / 255, stereo_motorcycle()[0] / 255), eta)
+
+    compare(
+        "sinkhorn-newton-sparse",
+        task,
+        "marginal error",
+        "POT",
+        development=(
+            "5,000 colors of a temple and a flower",
+            lambda: transport_job(*colors(photograph("china"), photograph("flower")), eta),
+        ),
+        new=("5,000 colors of a tissue and a motorcycle", on_new_colors),
+        imports="ot",
+    )
+
+
+compare_transport("transport", None)
+compare_transport("transport at η = 100", 100)
 compare(
     "monge-gap",
     "a map for new points",
     "distance from the exact map",
     "POT's EMDTransport",
-    {
-        "2,000 colors": lambda: map_job(photograph("china").reshape(-1, 3), photograph("flower").reshape(-1, 3)),
-        "2,000 diamonds of two cuts": diamonds_job,
-    },
+    development=("2,000 diamonds of two cuts", diamonds_job),
+    new=("2,000 comedies and dramas", films_job),
+    size="points",
     imports="ot.da",
 )
 compare(
     "sparsity-constrained-ot",
-    "2,000 images to 32 prototypes",
+    "4,000 images to 32 prototypes",
     "objective",
     "POT's smooth_ot_semi_dual",
-    on_images(lambda X, _: few_partners_job(np.float64(X[-32:]), np.float64(X[:2000]), 2)),
+    **on_images(lambda X, _: few_partners_job(np.float64(X[-32:]), np.float64(X[:-TEST_SIZE]), 2)),
+    size="images",
     imports="ot.smooth",
 )

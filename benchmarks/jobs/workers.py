@@ -1,7 +1,7 @@
 """Distributed and federated training, simulated in one process.
 
 The peer is the standard algorithm in fallline's own implementation, for as many rounds. Messages take no time here, so
-a method that saves bytes is level if it loses no accuracy. `benchmarks.compat.ddp_hooks` has real processes.
+a method that saves bytes is level if it makes no more errors. `benchmarks.compat.ddp_hooks` has real processes.
 """
 
 import functools
@@ -10,23 +10,11 @@ import numpy as np
 import optax
 
 import fallline as fl
-from benchmarks.jobs.classifier import TRAINED, accuracy, initial_weights, losses
-from benchmarks.jobs.data import (
-    labeled_spectra,
-    on_images,
-    regression_table,
-    small_images,
-)
+from benchmarks.jobs.classifier import error_rate, initial_weights, losses
+from benchmarks.jobs.data import TEST_SIZE, on_images, on_regressions, small_images
 from benchmarks.jobs.registry import compare
 from fallline import distributed as fd
 from fallline import federated as ff
-
-BANDS = 196  # the network's inputs
-
-
-def as_inputs(X: np.ndarray) -> np.ndarray:
-    """Spectra as they are, and images at half their size."""
-    return X if X.shape[1] == BANDS else small_images(X)
 
 
 def all_reduce(aggregator=None, attack=None):
@@ -36,13 +24,13 @@ def all_reduce(aggregator=None, attack=None):
 
 def workers_job(X, y, method, peer=all_reduce, rounds=1000):
     """Eight workers take 1,000 batches of 16 each."""
-    X = as_inputs(X)
+    X = small_images(X)
 
     def train(solver, steps):
-        problem = fd.Sharded(losses, fd.shard((X[:TRAINED], y[:TRAINED]), 8), batch_size=16)
+        problem = fd.Sharded(losses, fd.shard((X[:-TEST_SIZE], y[:-TEST_SIZE]), 8), batch_size=16)
         return fl.minimize(problem, initial_weights(), solver, steps=steps, key=0).x
 
-    return lambda: train(method(), rounds), lambda: train(peer(), 1000), functools.partial(accuracy, X, y)
+    return lambda: train(method(), rounds), lambda: train(peer(), 1000), functools.partial(error_rate, X, y)
 
 
 def split_unevenly(X, y):
@@ -70,12 +58,12 @@ def train_clients(clients, method, start=None):
 
 
 def clients_job(X, y, method, peer=ff.fed_avg, split=split_unevenly):
-    X = as_inputs(X)
-    clients = split(X[:TRAINED], y[:TRAINED])
+    X = small_images(X)
+    clients = split(X[:-TEST_SIZE], y[:-TEST_SIZE])
     return (
         lambda: train_clients(clients, method()).common,
         lambda: train_clients(clients, peer()).common,
-        functools.partial(accuracy, X, y),
+        functools.partial(error_rate, X, y),
     )
 
 
@@ -87,7 +75,7 @@ def attacked_job(X, y):
 
     def attack(weights):
         worst, _ = worst_inputs(lambda rows: losses(weights, (rows, y)), small_images(X), 0.1, lower=0, upper=1)
-        return accuracy(worst, y, weights)
+        return error_rate(worst, y, weights)
 
     return ours, peer, attack
 
@@ -95,7 +83,7 @@ def attacked_job(X, y):
 def two_tasks_job(X, y):
     """The second task has the pixels in another order. Both are tested after it."""
     tasks = [small_images(X), np.random.default_rng(0).permutation(small_images(X), axis=1)]
-    first, second = (split_unevenly(rows[:TRAINED], y[:TRAINED]) for rows in tasks)
+    first, second = (split_unevenly(rows[:-TEST_SIZE], y[:-TEST_SIZE]) for rows in tasks)
 
     def ours():
         before = train_clients(first, ff.fot())
@@ -104,13 +92,14 @@ def two_tasks_job(X, y):
     def peer():
         return train_clients(second, ff.fed_avg(), train_clients(first, ff.fed_avg()).x).x
 
-    return ours, peer, lambda weights: np.mean([accuracy(rows, y, weights) for rows in tasks])
+    return ours, peer, lambda weights: np.mean([error_rate(rows, y, weights) for rows in tasks])
 
 
 def ridge_job(X, y, method, peer, rounds):
     """Ridge regression on eight clients."""
-    X = X[:496]
-    y = y[:496]
+    n = len(y) // 8 * 8
+    X = X[:n]
+    y = y[:n]
 
     def loss(w, batch):
         return (batch[0] @ w - batch[1]) ** 2 / 2 + 0.05 * w @ w
@@ -124,63 +113,49 @@ def ridge_job(X, y, method, peer, rounds):
     return lambda: train(method()), lambda: train(peer()), lambda w: np.mean(loss(w, (X, y)))
 
 
-def on_tables(*arguments):
-    return {
-        "Boston": lambda: ridge_job(*regression_table("MASS", "Boston", "medv"), *arguments),
-        "colleges": lambda: ridge_job(*regression_table("ISLR", "College", "Outstate"), *arguments),
-    }
-
-
-def compare_accuracy(tool, task, peer, job, *arguments, is_revised=False):
-    """A tool that `is_revised` after its second data set gets a third one."""
-    data = on_images(job, *arguments)
-    if is_revised:
-        data["spectra of Indian Pines"] = lambda: job(*labeled_spectra(BANDS), *arguments)
-    compare(tool, task, "accuracy", peer, data, higher_is_better=True)
-
-
-def attacked_descent(aggregator: fd.Median | fd.TrimmedMean) -> fl.Solver:
-    attack = fd.SignFlip(1, 5.0)
-    return fd.byzantine_pgd(0.1, aggregator, gradient_threshold=0.01, radius=0.1, distance=0.5, attack=attack)
-
-
 def attacked_sgd() -> fl.Solver:
     return all_reduce(fd.TrimmedMean(1), fd.SignFlip(1, 5.0))
 
 
-compare_accuracy("double-squeeze", "one bit both ways", "all-reduce SGD", workers_job, lambda: fd.double_squeeze(0.1))
-compare_accuracy("topk-sparsified", "sparse gradients", "all-reduce SGD", workers_job, lambda: fd.topk_sparsified(0.1))
-compare_accuracy("mem-sgd", "sparse gradients", "all-reduce SGD", workers_job, lambda: fd.mem_sgd(step_size=0.1 / 8))
-compare_accuracy(
+def attacked_descent() -> fl.Solver:
+    """The method has the same aggregator as its peer, since the user chooses that."""
+    attack = fd.SignFlip(1, 5.0)
+    return fd.byzantine_pgd(0.1, fd.TrimmedMean(1), gradient_threshold=0.01, radius=0.1, distance=0.5, attack=attack)
+
+
+def compare_errors(tool, task, peer, job, *arguments, is_limit=False):
+    size = None if is_limit else "images"
+    compare(
+        tool, task, "error rate", peer, **on_images(job, *arguments), size=size, test_size=TEST_SIZE, is_limit=is_limit
+    )
+
+
+compare_errors("double-squeeze", "one bit both ways", "all-reduce SGD", workers_job, lambda: fd.double_squeeze(0.1))
+compare_errors("topk-sparsified", "sparse gradients", "all-reduce SGD", workers_job, lambda: fd.topk_sparsified(0.1))
+compare_errors(
+    "mem-sgd",
+    "a network with a constant step",
+    "all-reduce SGD",
+    workers_job,
+    lambda: fd.mem_sgd(step_size=0.1 / 8),
+    is_limit=True,
+)
+compare_errors(
     "sign-sgd-majority-vote", "signs", "all-reduce SGD", workers_job, lambda: fd.sign_sgd_majority_vote(1e-3)
 )
-compare_accuracy(
-    "unreliable-network", "lost messages", "all-reduce SGD", workers_job, lambda: fd.unreliable_network(0.1)
-)
-compare_accuracy("co2", "ten local steps", "all-reduce SGD", workers_job, lambda: fd.co2(0.1), all_reduce, 100)
-compare_accuracy(
-    "byzantine-pgd",
-    "one attacker",
-    "SGD with a trimmed mean",
+compare_errors("unreliable-network", "lost messages", "all-reduce SGD", workers_job, lambda: fd.unreliable_network(0.1))
+compare_errors(
+    "co2",
+    "equal steps, with no credit for time",
+    "all-reduce SGD",
     workers_job,
-    lambda: attacked_descent(fd.Median()),
-    attacked_sgd,
+    lambda: fd.co2(0.1),
+    all_reduce,
+    100,
+    is_limit=True,
 )
-# The job above compares two aggregators, which the user chooses, and not the two methods. Here both have the same.
-compare(
-    "byzantine-pgd",
-    "one attacker",
-    "accuracy",
-    "SGD with a trimmed mean",
-    {
-        "spectra of Indian Pines, the same aggregator": lambda: workers_job(
-            *labeled_spectra(BANDS), lambda: attacked_descent(fd.TrimmedMean(1)), attacked_sgd
-        )
-    },
-    higher_is_better=True,
-    after=2,
-)
-compare_accuracy(
+compare_errors("byzantine-pgd", "one attacker", "SGD with a trimmed mean", workers_job, attacked_descent, attacked_sgd)
+compare_errors(
     "diff2",
     "privacy at ε = 3",
     "private gradient descent, `diff2(restart=1)`",
@@ -188,28 +163,36 @@ compare_accuracy(
     fd.diff2,
     lambda: fd.diff2(restart=1),
 )
-compare_accuracy("fed-speed", "uneven clients", "`fed_avg`", clients_job, ff.fed_speed)
-compare_accuracy("ferret", "few numbers a round", "`fed_avg`", clients_job, ff.ferret)
-compare_accuracy(
-    "fed-curricula",
-    "wrong labels",
+compare_errors("fed-speed", "uneven clients", "`fed_avg`", clients_job, ff.fed_speed)
+compare_errors("ferret", "few numbers a round", "`fed_avg`", clients_job, ff.ferret)
+compare_errors("fed-curricula", "wrong labels", "`fed_avg`", clients_job, ff.fed_curricula, ff.fed_avg, flip_labels)
+compare_errors(
+    "fed-loge",
+    "the common model on rare classes",
     "`fed_avg`",
     clients_job,
-    ff.fed_curricula,
+    ff.fed_loge,
     ff.fed_avg,
-    flip_labels,
-    is_revised=True,
+    thin_classes,
+    is_limit=True,
 )
-compare_accuracy(
-    "fed-loge", "rare classes", "`fed_avg`", clients_job, ff.fed_loge, ff.fed_avg, thin_classes, is_revised=True
+compare_errors("fed-adversarial", "attacked images", "`fed_avg`", attacked_job)
+compare_errors("fot", "two tasks in turn", "`fed_avg`", two_tasks_job)
+compare(
+    "fzoos",
+    "few variables",
+    "objective",
+    "`fed_zo`",
+    **on_regressions(ridge_job, ff.fzoos, ff.fed_zo, 5),
+    is_limit=True,
 )
-compare_accuracy("fed-adversarial", "attacked images", "`fed_avg`", attacked_job)
-compare_accuracy("fot", "two tasks in turn", "`fed_avg`", two_tasks_job)
-compare("fzoos", "five rounds without derivatives", "objective", "`fed_zo`", on_tables(ff.fzoos, ff.fed_zo, 5))
 compare(
     "dadao",
     "a ring",
     "objective",
     "`extra`",
-    on_tables(lambda: fd.dadao(fd.named_graph("ring", 8)), lambda: fd.extra(graph=fd.named_graph("ring", 8)), 300),
+    **on_regressions(
+        ridge_job, lambda: fd.dadao(fd.named_graph("ring", 8)), lambda: fd.extra(graph=fd.named_graph("ring", 8)), 300
+    ),
+    size="rows",
 )

@@ -22,27 +22,27 @@ from fallline.claims.registry import catalog, entry
     ],
 )
 def test_verdicts_beside_an_error_of_one_in_ten_seconds(error, seconds, verdict):
-    assert judge(-error, seconds, -1.0, 10) == verdict
+    assert judge(error, seconds, 1.0, 10) == verdict
 
 
-def test_the_worst_second_data_set_decides():
-    ahead = {"verdict": "ahead", "peer": "A"}
-    slow = {"verdict": "behind in time", "peer": "B"}
-    tables = {
-        "first data set": {"a, fit: x": ahead, "b, fit: x": ahead},
-        "second data set": {"a, fit: y": slow, "a, map: y": ahead},
+@pytest.mark.parametrize(
+    ("error", "verdict"), [(0.109, "level"), (0.111, "behind in quality"), (0.092, "level"), (0.089, "ahead")]
+)
+def test_a_difference_within_the_standard_error_counts_for_neither_side(error, verdict):
+    assert judge(error, 10, 0.1, 10, standard_error=0.01) == verdict
+
+
+def test_the_worst_job_decides_and_shows_its_ratio_of_time():
+    rows = {
+        "a, map: y": {"verdict": "ahead", "peer": "A", "time / peer's": 9.0},
+        "a, fit: y": {"verdict": "behind in time", "peer": "B", "time / peer's": 1234.0},
+        "b, fit: y": {"verdict": "level", "peer": "A", "time / peer's": 0.8},
+        "b, map: y": {"verdict": "level", "peer": "B", "time / peer's": 4.06},
     }
-    assert summarize(tables) == {"a": "behind in time: use B (fit)", "b": "ahead of A (fit, on one data set)"}
-
-
-def test_a_third_data_set_replaces_the_second_of_its_task_only():
-    ahead = {"verdict": "ahead", "peer": "A"}
-    slow = {"verdict": "behind in time", "peer": "B"}
-    tables = {
-        "second data set": {"a, fit: y": slow, "b, fit: y": slow, "b, map: y": slow},
-        "third data set": {"a, fit: z": ahead, "b, fit: z": ahead},
+    assert summarize(rows) == {
+        "a": "behind in time: use B (fit, 1,200 times its time)",
+        "b": "level with B (map, 4.1 times its time)",
     }
-    assert summarize(tables) == {"a": "ahead of A (fit)", "b": "behind in time: use B (map)"}
 
 
 def test_without_a_result_a_tool_is_not_measured(monkeypatch):
@@ -54,5 +54,5 @@ def test_without_a_result_a_tool_is_not_measured(monkeypatch):
 def test_the_package_carries_the_recorded_standings():
     results = Path(__file__).parents[2] / "benchmarks" / "results" / "core" / "everyday_tools.json"
     carried = json.loads(STANDINGS.read_text("utf-8"))
-    assert carried == summarize(json.loads(results.read_text("utf-8"))["tables"])
+    assert carried == summarize(json.loads(results.read_text("utf-8"))["tables"]["jobs that decide"])
     assert carried.keys() <= catalog().keys()

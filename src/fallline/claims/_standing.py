@@ -14,40 +14,58 @@ __all__ = ["STANDINGS", "judge", "standing", "summarize"]
 
 STANDINGS = resources.files("fallline").joinpath("claims", "standings.json")
 
-_VERDICTS = ("behind in quality", "behind in time", "level", "ahead")
-_SLACK = 0.01  # of the peer's quality, for the noise of a single run
-_LEAD = 0.05  # of the peer's quality, which is worth any wait
-_COMPILING = 5.0  # seconds that a first call may take beyond twice the peer's
+_VERDICTS_WORST_FIRST = ("behind in quality", "behind in time", "level", "ahead")
+_TIME_RATIO = "time / peer's"  # a column of the benchmark's table
+
+# Fractions of the peer's error. A smaller excess is the noise of a single run, and a larger lead is worth any wait.
+_MAX_EXCESS = 0.01
+_MIN_LEAD = 0.05
+
+_COMPILING_SECONDS = 5.0  # that a first call may take beyond twice the peer's time
 
 Row = Mapping[str, str | float]
 
 
-def judge(quality: float, seconds: float, peer_quality: float, peer_seconds: float) -> str:
-    """The verdict on one job. A higher quality is better, and one that is not finite is no answer."""
-    gain = quality - peer_quality
-    if not math.isfinite(quality) or gain < -_SLACK * abs(peer_quality):
-        return "behind in quality"
-    if not math.isfinite(peer_quality) or gain > _LEAD * abs(peer_quality) or 2 * seconds <= peer_seconds:
-        return "ahead"
-    return "level" if seconds <= 2 * peer_seconds + _COMPILING else "behind in time"
+def judge(error: float, seconds: float, peer_error: float, peer_seconds: float, standard_error: float = 0.0) -> str:
+    """Return the verdict on one job. An error that is not finite stands for no answer.
 
-
-def summarize(tables: Mapping[str, Mapping[str, Row]]) -> dict[str, str]:
-    """Each tool's worst verdict on data that it was not developed on, in words. Rows are headed "tool, task: data".
-
-    A task has a third data set only if the tool or the job was revised after the second, which then no longer counts.
+    `standard_error` is that of an error rate on a finite test set. A smaller difference counts for neither side.
     """
-    third = tables.get("third data set", {})
-    revised = {heading.partition(":")[0] for heading in third}
-    second = tables.get("second data set", {})
-    unseen = {heading: row for heading, row in second.items() if heading.partition(":")[0] not in revised}
+    if not math.isfinite(error):
+        return "behind in quality"
+    if not math.isfinite(peer_error):
+        return "ahead"
+
+    excess = error - peer_error
+    if excess > max(_MAX_EXCESS * abs(peer_error), standard_error):
+        return "behind in quality"
+
+    is_better = -excess > max(_MIN_LEAD * abs(peer_error), standard_error)
+    is_twice_as_fast = 2 * seconds <= peer_seconds
+    if is_better or is_twice_as_fast:
+        return "ahead"
+    return "level" if seconds <= 2 * peer_seconds + _COMPILING_SECONDS else "behind in time"
+
+
+def summarize(rows: Mapping[str, Row]) -> dict[str, str]:
+    """Describe each tool's worst job, with its ratio of time. The rows are headed "tool, task: data".
+
+    Of two jobs with the same verdict, the one with the larger ratio is the worse.
+    """
+
+    def rank(heading: str) -> tuple[int, float]:
+        row = rows[heading]
+        return _VERDICTS_WORST_FIRST.index(str(row["verdict"])), -float(row[_TIME_RATIO])
+
     standings = {}
-    for rows, caveat in ((tables.get("first data set", {}), ", on one data set"), ({**unseen, **third}, "")):
-        worst_last = sorted(rows.items(), key=lambda row: -_VERDICTS.index(str(row[1]["verdict"])))
-        for heading, row in worst_last:
-            tool, _, job = heading.partition(", ")
-            link = {"ahead": " of", "level": " with"}.get(str(row["verdict"]), ": use")
-            standings[tool] = f"{row['verdict']}{link} {row['peer']} ({job.partition(':')[0]}{caveat})"
+    for heading in sorted(rows, key=rank):
+        row = rows[heading]
+        tool, _, job = heading.partition(", ")
+        task = job.partition(":")[0]
+        link = {"ahead": " of", "level": " with"}.get(str(row["verdict"]), ": use")
+        time_ratio = float(f"{row[_TIME_RATIO]:.2g}")
+        description = f"{row['verdict']}{link} {row['peer']} ({task}, {time_ratio:,g} times its time)"
+        standings.setdefault(tool, description)
     return dict(sorted(standings.items()))
 
 
