@@ -7,7 +7,7 @@ from sklearn.datasets import make_moons
 from sklearn.utils.estimator_checks import parametrize_with_checks
 
 from fallline import InputError
-from fallline.clustering import FewShot, PowerKMeans, SimpleBinaryClassifier, TransductiveFewShot, estimators
+from fallline.clustering import FewShot, PowerKMeans, SimpleBinaryClassifier, TransductiveFewShot, _few_shot_estimator
 from fallline.clustering._annealing import power_step
 
 RNG = np.random.default_rng(0)
@@ -25,7 +25,7 @@ def without_compiling(monkeypatch):
         scores = np.eye(classes)[y]
         return FewShot(y, scores, scores.T @ X / scores.sum(axis=0)[:, None], 0, 0)
 
-    monkeypatch.setattr(estimators, "transductive_few_shot", few_shot)
+    monkeypatch.setattr(_few_shot_estimator, "transductive_few_shot", few_shot)
 
 
 @pytest.mark.slow

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 import fallline as fl
-from fallline.recovery.low_rank import _robust_blocks, estimators
+from fallline.recovery.low_rank import _imputer, _robust_blocks
 from fallline.recovery.low_rank._row_samples import sample_rows
 
 
@@ -13,7 +13,7 @@ def small_thresholds(monkeypatch):
     monkeypatch.setattr(_robust_blocks, "_MIN_ENTRIES", 10_000)
     monkeypatch.setattr(_robust_blocks, "_SAMPLE_ENTRIES", 10_000)
     monkeypatch.setattr(_robust_blocks, "_BLOCK_SIZE", 2**13)
-    monkeypatch.setattr(estimators, "_SAMPLE_ENTRIES", 4000)
+    monkeypatch.setattr(_imputer, "_SAMPLE_ENTRIES", 4000)
 
 
 def corrupted(shape, rank, error_size, noise=0.0):

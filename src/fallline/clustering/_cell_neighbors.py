@@ -10,6 +10,7 @@ import numpy as np
 from jaxtyping import Float, Int
 
 from ._large_k_means import cluster_large
+from ._nearest_points import find_nearest
 
 __all__ = ["find_neighbors_in_cells", "prefers_cells"]
 
@@ -18,7 +19,6 @@ _MAX_TREE_COLUMNS = 15  # up to here scikit-learn searches a tree
 _POINTS_PER_CELL = 250  # enough for fast matrix products
 _SEARCHED_CELLS = 10  # on images they hold about 99% of the ten nearest neighbors
 _LLOYD_STEPS = 5  # the cells need to be compact, not optimal
-_MAX_DISTANCES_AT_ONCE = 2**22  # 16 MB
 
 
 def prefers_cells(shape: tuple[int, ...]) -> bool:
@@ -36,7 +36,7 @@ def find_neighbors_in_cells(
     """
     cell_count = len(points) // _POINTS_PER_CELL
     cells = cluster_large(points, None, cell_count, None, 1.0, _LLOYD_STEPS, np.random.RandomState(0))
-    _, searched_cells = _find_nearest(points, cells.centers.astype(np.float32), _SEARCHED_CELLS)
+    _, searched_cells = find_nearest(points, cells.centers.astype(np.float32), _SEARCHED_CELLS)
 
     # Entry [i, j] holds the best candidates of point i in the j-th cell that it searches. A point also finds itself, so
     # one more than `count` is kept.
@@ -52,7 +52,7 @@ def find_neighbors_in_cells(
         query_rows, cell_slots = np.divmod(searches_of_cell, _SEARCHED_CELLS)
         if len(members) and len(query_rows):
             center = cells.centers[cell].astype(np.float32)  # distances from near the origin lose fewer digits
-            cell_squared_distances, nearest = _find_nearest(
+            cell_squared_distances, nearest = find_nearest(
                 points[query_rows] - center, points[members] - center, count + 1
             )
             squared_distances[query_rows, cell_slots, : nearest.shape[1]] = cell_squared_distances
@@ -65,27 +65,3 @@ def find_neighbors_in_cells(
     best = np.argsort(squared_distances, axis=1)[:, :count]
     distances = np.sqrt(np.maximum(np.take_along_axis(squared_distances, best, axis=1), 0))
     return distances, np.take_along_axis(candidates, best, axis=1)
-
-
-def _find_nearest(
-    queries: Float[np.ndarray, "m d"], points: Float[np.ndarray, "n d"], count: int
-) -> tuple[Float[np.ndarray, "m count"], Int[np.ndarray, "m count"]]:
-    """Find the `count` nearest `points` of each query by brute force, or all of them if there are fewer.
-
-    Return their squared distances and their indices, in no particular order within a row.
-    """
-    count = min(count, len(points))
-    squared_norms = np.einsum("nd,nd->n", points, points)
-    squared_distances = np.empty((len(queries), count), np.float32)
-    nearest = np.empty((len(queries), count), np.intp)
-
-    # ‖q − p‖² = ‖q‖² − 2 q·p + ‖p‖². The term ‖q‖² does not affect the ranking, so it is added only at the end. The
-    # queries are processed in blocks, to bound the memory.
-    block_length = max(_MAX_DISTANCES_AT_ONCE // len(points), 1)
-    for start in range(0, len(queries), block_length):
-        block = slice(start, start + block_length)
-        partial_distances = (-2 * queries[block]) @ points.T
-        partial_distances += squared_norms
-        nearest[block] = np.argpartition(partial_distances, count - 1, axis=1)[:, :count]
-        squared_distances[block] = np.take_along_axis(partial_distances, nearest[block], axis=1)
-    return squared_distances + np.einsum("md,md->m", queries, queries)[:, None], nearest

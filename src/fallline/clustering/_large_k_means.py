@@ -11,17 +11,17 @@ Coresets*, 2018; from memory), which reaches small clusters far from the mean.
 from __future__ import annotations
 
 import math
-from typing import Any, NamedTuple, cast
+from typing import Any, cast
 
 import numpy as np
 from jaxtyping import Float, Int
-from scipy import sparse
 from sklearn.cluster import KMeans, kmeans_plusplus
 from sklearn.utils.extmath import randomized_svd
 
 from ._annealing import Centers, Masses, Points, power_step
+from ._relaxed_lloyd import Clustering, average_clusters, draw_seeds, run_lloyd
 
-__all__ = ["Clustering", "cluster_large", "is_large"]
+__all__ = ["cluster_large", "is_large"]
 
 # Work is counted in multiply-adds of a matrix product.
 _MIN_LARGE_WORK = 2e8  # of one of Lloyd's steps: from here on, annealing in full and converging take seconds
@@ -34,22 +34,14 @@ _COMPONENT_COUNT = 64  # with fewer, a distance costs hardly less, since the sea
 _PCA_ROWS = 2048  # 32 for each component
 _SEEDING_ROWS_PER_CLUSTER = 16  # a cluster with a fifth of the mean size is then missed in 4% of cases
 _SAMPLE_ROWS_PER_CLUSTER = 64  # these locate a center to an eighth of its cluster's radius
+_REFINING_ROWS_PER_CLUSTER = 1024  # and these leave the inertia about 0.1% above that of all points
 _MIN_SAMPLE_ROWS = 4096
 _MAX_SAMPLE_FRACTION = 0.125  # of the points; a dozen steps on a larger sample cost more than they save
 _FIRST_POWER = -3.0  # the middle one of the paper's choices
 _LAST_POWER = -30.0  # from here on the steps are nearly Lloyd's
 
-_MIN_RELATIVE_GAIN = 2e-4  # of the inertia in one step; all later steps together gain a few tenths of a percent
+_SAMPLE_STEPS = 30  # of Lloyd's, at most
 _FLOAT32_INERTIA = 1e-4  # of the total variance: below it, rounding in float32 changes a distance by a thousandth
-
-
-class Clustering(NamedTuple):
-    """The centers, each point's cluster, the weighted sum of squared distances, and the steps on all points."""
-
-    centers: Centers
-    labels: Int[np.ndarray, " n"]
-    inertia: float
-    steps: int
 
 
 def is_large(shape: tuple[int, ...], cluster_count: int) -> bool:
@@ -89,28 +81,34 @@ def cluster_large(
     reduced = _project(centered, generator)
     squared_norms = np.einsum("nd,nd->n", centered, centered).astype(np.float64)
     annealing_work = _ANNEALING_BUDGET * _count_step_work(points.shape, cluster_count)
-    sample_clustering = _start_on_sample(
-        reduced, squared_norms, masses, cluster_count, s0, eta, annealing_work, generator
-    )
-    result = _run_lloyd(reduced, masses, sample_clustering.centers, sample_clustering.inertia, max_steps)
+    centers = _start_on_sample(reduced, squared_norms, masses, cluster_count, s0, eta, annealing_work, generator)
+    result = run_lloyd(reduced, masses, centers, max_steps)
 
-    # Carry the clusters over to all columns. The total sum of squares minus the part between the clusters is their
-    # inertia, from which `_run_lloyd` derives its tolerance.
+    # Carry the clusters over to all columns.
     if reduced is not centered:
-        centers = _average_clusters(centered, masses, result.labels, cluster_count)
-        cluster_masses = np.bincount(result.labels, masses, cluster_count)
-        between_cluster_squares = cluster_masses @ np.sum(centers**2, axis=1)
-        result = _run_lloyd(centered, masses, centers, masses @ squared_norms - between_cluster_squares, max_steps)
+        centers = average_clusters(centered, masses, result.labels, cluster_count)
+        result = run_lloyd(centered, masses, centers, max_steps)
 
-    # With tight clusters far apart, float32 rounding distorts the distances. Repeat in float64 with zero tolerance,
-    # from the current centers and from fresh seeds, and keep the better result.
+    # With tight clusters far apart, float32 rounding distorts the distances.
     if result.inertia < _FLOAT32_INERTIA * (masses @ squared_norms):
         centered_float64 = (points.astype(np.float64) - mean) / scale
-        seeds, _ = kmeans_plusplus(centered_float64, cluster_count, sample_weight=masses, random_state=generator)
-        runs = [_run_lloyd(centered_float64, masses, centers, 0.0, max_steps) for centers in (result.centers, seeds)]
-        result = min(runs, key=lambda run: run.inertia)
+        result = _converge_in_float64(centered_float64, masses, result.centers, max_steps, generator)
 
     return result._replace(centers=result.centers * float(scale) + mean, inertia=result.inertia * float(scale) ** 2)
+
+
+def _converge_in_float64(
+    points: Points, masses: Masses, centers: Centers, max_steps: int, generator: np.random.RandomState
+) -> Clustering:
+    """Run Lloyd's algorithm to a fixed point, from `centers` and from fresh seeds, and return the better result."""
+    seeds, _ = kmeans_plusplus(points, len(centers), sample_weight=masses, random_state=generator)
+    runs = []
+    for start in (centers, seeds):
+        lloyd = KMeans(len(centers), init=cast(Any, start), max_iter=max_steps, tol=0.0, copy_x=False)
+        lloyd.fit(points, sample_weight=masses)
+        inertia = cast(float, lloyd.inertia_)
+        runs.append(Clustering(lloyd.cluster_centers_, np.asarray(lloyd.labels_), inertia, lloyd.n_iter_))
+    return min(runs, key=lambda run: run.inertia)
 
 
 def _project(points: Points, generator: np.random.RandomState) -> Points:
@@ -145,8 +143,8 @@ def _start_on_sample(
     eta: float,
     annealing_work: float,
     generator: np.random.RandomState,
-) -> Clustering:
-    """Cluster a weighted sample from k-means++ seeds, with and without annealing, and return the better result.
+) -> Centers:
+    """Cluster a weighted sample from k-means++ seeds, with and without annealing, and return the better centers.
 
     `masses` are the points' weights, and `squared_norms` their squared distances from the mean. Annealing is power
     k-means with an exponent that falls from `s0` by the factor `eta` per step. For `s0=None` it gets as many steps as
@@ -164,7 +162,7 @@ def _start_on_sample(
 
     # Seed on a small sample, and do the rest on a larger one.
     sample, weights = draw(_SEEDING_ROWS_PER_CLUSTER)
-    seeds, _ = kmeans_plusplus(sample.astype(np.float64), cluster_count, sample_weight=weights, random_state=generator)
+    seeds = draw_seeds(sample, weights, cluster_count, generator)
     sample, weights = draw(_SAMPLE_ROWS_PER_CLUSTER)
     sample_norms = np.einsum("nd,nd->n", sample, sample)
     starts: list[Centers] = [seeds]
@@ -186,38 +184,10 @@ def _start_on_sample(
             centers = power_step(sample, sample_norms, centers, exponent, rounded_weights)
         starts.append(centers)
 
-    # The inertia of a good clustering is seldom below a tenth of the total variance.
-    rough_inertia = 0.1 * weights @ sample_norms
-    runs = [_run_lloyd(sample, weights, centers, rough_inertia, max_steps=30) for centers in starts]
-    return min(runs, key=lambda run: run.inertia)
+    runs = [run_lloyd(sample, weights, centers, _SAMPLE_STEPS) for centers in starts]
+    centers = min(runs, key=lambda run: run.inertia).centers
 
-
-def _run_lloyd(points: Points, masses: Masses, centers: Centers, inertia: float, max_steps: int) -> Clustering:
-    """Run scikit-learn's Lloyd iteration from `centers`, until a step gains less than a small fraction of `inertia`.
-
-    `inertia` is an estimate of the final weighted sum of squared distances, and `masses` are the points' weights.
-    """
-    # scikit-learn stops when Σ ‖move of a center‖² ≤ tol × the mean variance of the columns. A step lowers the inertia
-    # by at least Σ (cluster mass) ‖move‖². So convert the smallest worthwhile gain to `tol`, with the mean cluster
-    # mass. The points are centered, so their mean square is their variance.
-    mean_variance = np.mean(np.einsum("nd,nd->n", points, points), dtype=np.float64) / points.shape[1]
-    min_squared_movement = _MIN_RELATIVE_GAIN * max(inertia, 0.0) * len(centers) / masses.sum()
-    tolerance = float(min_squared_movement / (mean_variance or 1.0))
-
-    initial_centers = cast(Any, centers.astype(points.dtype))
-    lloyd = KMeans(len(centers), init=initial_centers, max_iter=max_steps, tol=tolerance, copy_x=False)
-    lloyd.fit(points, sample_weight=masses)
-    return Clustering(
-        np.asarray(lloyd.cluster_centers_, np.float64),
-        np.asarray(lloyd.labels_),
-        cast(float, lloyd.inertia_),
-        lloyd.n_iter_,
-    )
-
-
-def _average_clusters(points: Points, masses: Masses, labels: Int[np.ndarray, " n"], cluster_count: int) -> Centers:
-    """Return the weighted mean of each cluster's points, and 0 for a cluster without mass."""
-    cluster_masses = np.bincount(labels, masses, cluster_count)
-    fractions = masses / np.where(cluster_masses > 0, cluster_masses, 1)[labels]
-    entries = (fractions.astype(points.dtype), (labels, np.arange(len(points))))
-    return sparse.csr_array(entries, (cluster_count, len(points))) @ points
+    # With very many points for each cluster, a still larger sample saves most of the steps on all of them.
+    if _MAX_SAMPLE_FRACTION * len(points) >= 2 * len(sample):
+        centers = run_lloyd(*draw(_REFINING_ROWS_PER_CLUSTER), centers, _SAMPLE_STEPS).centers
+    return centers

@@ -12,6 +12,7 @@ from typing import NamedTuple
 import numpy as np
 from scipy.special import softmax
 
+from ._nearest_points import nearest_points, squared_distances
 from ._propagation import (
     Labels,
     Points,
@@ -19,8 +20,6 @@ from ._propagation import (
     Scores,
     assign_folds,
     has_enough_points,
-    nearest_points,
-    squared_distances,
 )
 
 __all__ = ["Replacement", "find_replacement", "graph_loses", "unchecked_labels_warning"]

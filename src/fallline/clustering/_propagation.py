@@ -13,6 +13,8 @@ from scipy import sparse
 from scipy.sparse.csgraph import connected_components
 from scipy.special import softmax
 
+from ._nearest_points import nearest_points
+
 __all__ = [
     "Labels",
     "Points",
@@ -20,9 +22,7 @@ __all__ = [
     "Scores",
     "assign_folds",
     "has_enough_points",
-    "nearest_points",
     "prefers_propagation",
-    "squared_distances",
 ]
 
 Points = Float[np.ndarray, "n d"]
@@ -33,7 +33,6 @@ _NEIGHBOR_COUNT = 10
 _ALPHA = 0.99  # a label reaches about a hundred steps of a random walk
 _FOLD_COUNT = 5
 _K_MEANS_STEPS = 10
-_MAX_DISTANCES_AT_ONCE = 2**22  # 32 MB
 _MIN_POINTS_PER_CLASS = 20  # with fewer, the neighbors of a point reach across classes
 _TINY = 1e-300  # replaces a denominator of zero
 
@@ -42,30 +41,6 @@ _MIN_FLOAT32_POINTS = 15_000  # from here on the solves take seconds, and half a
 # By the size of a float in bytes. Conjugate gradients reduce the squared residual so far in about 55 and 80 steps: the
 # condition number is below 2 / (1 − α).
 _SQUARED_RESIDUAL_REDUCTION = {4: 1e-7, 8: 1e-10}
-
-
-def squared_distances(queries: Points, points: Points) -> Float[np.ndarray, "queries n"]:
-    """Compute the squared distance of each query from each point, by one matrix product."""
-    squared_norms = np.einsum("nd,nd->n", points, points)
-    return np.sum(queries**2, axis=1)[:, None] + squared_norms - 2 * queries @ points.T
-
-
-def nearest_points(
-    queries: Points, points: Points, count: int, excluded: Int[np.ndarray, " queries"] | None = None
-) -> Int[np.ndarray, "queries count"]:
-    """Return the indices of the `count` nearest `points` of each query, in no particular order.
-
-    `excluded` has for each query the index of one point to pass over, usually the query itself.
-    """
-    block_size = max(_MAX_DISTANCES_AT_ONCE // len(points), 1)
-    nearest = []
-    for start in range(0, len(queries), block_size):
-        block = slice(start, start + block_size)
-        distances = squared_distances(queries[block], points)
-        if excluded is not None:
-            distances[np.arange(len(distances)), excluded[block]] = np.inf
-        nearest.append(np.argpartition(distances, count - 1, axis=1)[:, :count])
-    return np.concatenate(nearest)
 
 
 class Propagation:

@@ -78,7 +78,7 @@ class Recovery(Problem):
         self.structure = as_structure(structure)
         self.loss = as_loss(loss)
         self.structure.check(self.op)
-        self.y = _convert_data(y, self.op, self.loss)
+        self.y = convert_data(y, self.op, self.loss)
 
         dtype = trees.real_dtype(self.y)
         self.gain = self.op.gain.astype(dtype)
@@ -251,7 +251,7 @@ def _sees_symmetric_part_only(op: Operator) -> bool:
     return measure_norm(-1) <= _SYMMETRY_TOLERANCE * measure_norm(1)
 
 
-def _convert_data(y: Any, op: Operator, loss: Loss) -> Array:
+def convert_data(y: Any, op: Operator, loss: Loss) -> Array:
     """Return the data `y` as a floating array, and raise `InputError` if no nonzero signal can produce them.
 
     They must have the shape of the operator's measurements. Unless they are traced, they must also be finite, not all

@@ -19,7 +19,7 @@ __all__ = ["solve_on_host"]
 
 Vector = Float[np.ndarray, " n"]
 
-_MAX_KERNEL_BYTES = 2**28
+_MAX_KERNEL_BYTES = 2**30
 _SAMPLE_SIZE = 256  # rows and columns; an update of so few costs almost nothing
 _MAX_SAMPLE_UPDATES = 60  # where more are needed, Newton's steps make up for their compiling
 _ANDERSON_MEMORY = 8

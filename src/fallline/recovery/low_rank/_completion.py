@@ -1,7 +1,8 @@
 """The default of `matrix_completion`: fit models on the host, and choose among them by held-out entries.
 
 The factor model suits any matrix. A table with few columns is often predicted better from its full covariance; then the
-answer is the matrix of the rank asked for that is nearest to those predictions.
+answer is the matrix of the rank asked for that is nearest to those predictions. Many sparse entries are first fitted
+with diagonal covariances, which is far faster, and enough where the residuals are then noise.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from jaxtyping import Float, PyTree
 from ...core.errors import check_count
 from ...core.results.status import Ending
 from ...core.running._job import map_points
+from .._sweeps import Sweeps, resumes_state_without
 from ..result import Recovered, with_verdict
 from ..structures import Factors
 from ..trivial import beside_mean
@@ -31,9 +33,9 @@ from ._factor_model import (
     structure_left,
 )
 from ._held_out import NO_BETTER, HeldOut
+from ._mean_field import MeanFieldModel, fit_mean_field, leaves_only_noise, suits_mean_field
 from ._normal_table import NormalModel, conditional_means, fit_normal, is_affordable
 from ._regressions import weighted_rows
-from ._sweeps import Sweeps
 
 __all__ = ["best_normal_model", "column_scales", "complete", "held_out_mask", "rms"]
 
@@ -43,6 +45,7 @@ _MIN_COLUMN_ENTRIES = 10  # entries, from which on the deviation of a column is 
 _MAX_DEVIATION_RATIO = 3.0  # ratio of deviations that such sampling errors do not reach
 _SHRINKAGES = (1.0, 1e-1, 1e-2, 1e-3, 1e-5)
 _CLEAR_GAIN = 0.95  # an error must fall to this fraction to outweigh the sampling error of the held-out entries
+_MEAN_FIELD_SWEEPS = 60  # ratings settle in 10 to 20; beyond this many, full covariances are faster
 _RANK_SLACK = 1.25  # a fit is poor if its error is more than this factor above what the data allow
 
 
@@ -71,13 +74,8 @@ def column_scales(known: Known, standardize: bool | None) -> tuple[Float[np.ndar
     deviations differ by more than sampling errors explain.
     """
     largest_magnitude = np.max(np.abs(known.values)) or 1.0
-    values = known.values / largest_magnitude  # so that squares do not overflow
     column_count = known.shape[1]
-    counts = np.bincount(known.columns, minlength=column_count)
-    means = np.bincount(known.columns, values, column_count) / np.maximum(counts, 1)
-    centered = values - means[known.columns]
-    standard_deviations = np.sqrt(np.bincount(known.columns, centered**2, column_count) / np.maximum(counts - 1, 1))
-    varies = standard_deviations > 1e-12 * np.abs(means)  # by more than rounding errors
+    counts, means, standard_deviations, varies = _describe_columns(known, largest_magnitude)
 
     if standardize is None:
         has_enough_entries = counts >= min(_MIN_COLUMN_ENTRIES, np.median(counts[counts > 0]))
@@ -90,11 +88,37 @@ def column_scales(known: Known, standardize: bool | None) -> tuple[Float[np.ndar
         standardize = bool(has_long_columns and is_uneven)
 
     if not standardize:
+        centered = known.values / largest_magnitude - means[known.columns]
         return np.full(column_count, largest_magnitude * (rms(centered) or 1.0)), False
 
     # A constant column is divided by its magnitude instead, or by 1 if it is 0.
     scales_of_constants = np.where(means != 0, np.abs(means), 1.0)
     return largest_magnitude * np.where(varies, standard_deviations, scales_of_constants), True
+
+
+def _describe_columns(known: Known, unit: float) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
+    """Return each column's count of entries, their mean and deviation in the `unit`, and whether they vary."""
+    values = known.values / unit  # so that squares do not overflow
+    column_count = known.shape[1]
+    counts = np.bincount(known.columns, minlength=column_count)
+    means = np.bincount(known.columns, values, column_count) / np.maximum(counts, 1)
+    centered = values - means[known.columns]
+    standard_deviations = np.sqrt(np.bincount(known.columns, centered**2, column_count) / np.maximum(counts - 1, 1))
+    varies = standard_deviations > 1e-12 * np.abs(means)  # by more than rounding errors
+    return counts, means, standard_deviations, varies
+
+
+def _has_one_unit(known: Known) -> bool:
+    """Return whether no column's deviation is far from the median one.
+
+    Among thousands of sparse columns, the largest and the smallest differ much by chance.
+    """
+    counts, _, deviations, varies = _describe_columns(known, np.max(np.abs(known.values)) or 1.0)
+    reliable = deviations[varies & (counts >= _MIN_COLUMN_ENTRIES)]
+    if not len(reliable):
+        return False
+    median = np.median(reliable)
+    return bool(reliable.max() <= _MAX_DEVIATION_RATIO * median and median <= _MAX_DEVIATION_RATIO**2 * reliable.min())
 
 
 class NormalTrial(NamedTuple):
@@ -139,6 +163,10 @@ def complete(
     A factor model is fitted without some held-out entries, which measure its error, and then to all entries. An exact
     fit or the predictions of a normal model replace it where they are better.
     """
+    # Releases up to 0.5.0 began with full covariances at every size, and their checkpoints go on with these.
+    tries_mean_field = suits_mean_field(given) and not resumes_state_without("prior_variance")
+    if tries_mean_field and standardize is None and _has_one_unit(given):
+        standardize = False
     scales, is_scaled = column_scales(given, standardize)
     known = given._replace(values=given.values / scales[given.columns])
     held = held_out_mask(known, random)
@@ -160,7 +188,10 @@ def complete(
 
     with map_points(restore_units):
         # Spend half of the steps on the training entries, and test the model.
-        model = fit(training, rank, (int(steps) + 1) // 2)
+        model = None
+        if tries_mean_field and not is_scaled:
+            model = _try_mean_field(training, rank, (int(steps) + 1) // 2, random, run)
+        model = model or fit(training, rank, (int(steps) - run.steps + 1) // 2)
         normal = None
         if held.any():
             predictions = tested.product(model.left.means, model.right.means)
@@ -173,12 +204,17 @@ def complete(
 
         # Continue with all entries.
         if not run.is_cut_short:
-            model = fit(known, model, int(steps) - run.steps)
+            if isinstance(model, MeanFieldModel):
+                model = fit_mean_field(known, model, int(steps) - run.steps, random, run)
+            else:
+                model = fit(known, model, int(steps) - run.steps)
         left = model.left.means
         right = model.right.means
 
         may_refine = run.steps < steps and not run.is_cut_short
-        exact = exact_factors(known, model, steps, random) if model.has_settled and may_refine else None
+        exact = None
+        if isinstance(model, FactorModel) and model.has_settled and may_refine:
+            exact = exact_factors(known, model, steps, random)
         if exact:
             left, right = exact
             held_out_error = None  # it was that of another model
@@ -186,7 +222,7 @@ def complete(
         if normal and held_out_error and normal.error < _CLEAR_GAIN * held_out_error and may_refine:
             table = known.table()
             filled = conditional_means(table, fit_normal(table, normal.shrinkage, normal.model))
-            nearest_factors, distance = _nearest_of_rank(filled, np.isnan(table), model, normal.error)
+            nearest_factors, distance = _nearest_of_rank(filled, np.isnan(table), left, right, normal.error)
             # The distance from a conditional mean is uncorrelated with the error of that mean.
             nearest_error = float(np.hypot(normal.error, distance))
             if nearest_error < held_out_error:
@@ -219,6 +255,14 @@ def complete(
         return _as_poor_fit(result, "the residuals are not noise: raise `rank`")
     # The misfit is noise that no matrix of low rank explains.
     return dataclasses.replace(result, status=solution.status, is_final=True)
+
+
+def _try_mean_field(
+    training: Known, rank: int, steps: int, random: np.random.Generator, run: Sweeps
+) -> MeanFieldModel | None:
+    """Fit many sparse entries with diagonal covariances. Return None where full covariances are needed."""
+    model = fit_mean_field(training, rank, min(steps, _MEAN_FIELD_SWEEPS), random, run)
+    return model if run.is_cut_short or leaves_only_noise(training, model, random) else None
 
 
 def _as_poor_fit(result: Recovered, reason: str) -> Recovered:
@@ -262,9 +306,9 @@ class _Measures:
 
 
 def _nearest_of_rank(
-    filled: np.ndarray, missing: np.ndarray, model: FactorModel, error: float
+    filled: np.ndarray, missing: np.ndarray, left: np.ndarray, right: np.ndarray, error: float
 ) -> tuple[tuple[np.ndarray, np.ndarray], float]:
-    """Fit factors of the model's rank to a table whose `missing` entries have been filled with predictions.
+    """Refit the factors to a table whose `missing` entries have been filled with predictions.
 
     `error` is the root mean square error of these predictions. A low rank cannot fit all entries, and the missing ones
     matter most. So the weight of the known entries is lowered step by step, until the factors nearly match the
@@ -272,14 +316,12 @@ def _nearest_of_rank(
 
     **Returns:** the pair of factors, and their root mean square distance from the predictions.
     """
-    right = model.right.means
     best = None
     least_known_misfit = np.inf
 
     # The weight falls from 1 to about 0.06.
     for known_weight in 0.7 ** np.arange(9):
         weights = np.where(missing, 1.0, known_weight)
-        left = model.left.means
         for _ in range(4):  # sweeps of alternating least squares; few suffice from the previous factors
             left = weighted_rows(weights, weights * filled, right)
             right = weighted_rows(weights.T, (weights * filled).T, left)

@@ -22,9 +22,9 @@ from jaxtyping import Float, Int, PyTree
 from scipy import sparse
 
 from ...core.running._host_loop import iterate
+from .._sweeps import Sweeps
 from ..structures import Factors
 from ._regressions import Matrix, unpack_triangles, weighted_rows
-from ._sweeps import Sweeps
 
 __all__ = [
     "FactorModel",
@@ -88,10 +88,12 @@ class Known(NamedTuple):
         if self.is_dense:
             return (left @ right.T)[self.rows, self.columns]
         block_length = max(_BLOCK_SIZE // left.shape[1], 1)
+        left = np.ascontiguousarray(left)
+        right = np.ascontiguousarray(right)
         products = []
         for first in range(0, max(len(self.rows), 1), block_length):
             block = slice(first, first + block_length)
-            products.append(np.einsum("mr,mr->m", left[self.rows[block]], right[self.columns[block]]))
+            products.append(np.einsum("mr,mr->m", left.take(self.rows[block], 0), right.take(self.columns[block], 0)))
         return np.concatenate(products)
 
     def count_entries(self) -> tuple[Int[np.ndarray, " n1"], Int[np.ndarray, " n2"]]:
@@ -223,7 +225,7 @@ def fit_factors(
         steps,
         is_done=lambda state: state.model.has_settled,
         measure=lambda state: measure(*get_factors(state)),
-        factors=get_factors,
+        point=get_factors,
     )
     return last.model
 
@@ -344,9 +346,13 @@ def structure_left(known: Known, residuals: np.ndarray, random: np.random.Genera
     random_signs = random.choice([-1.0, 1.0], len(residuals))
 
     def compute_spectral_norm(values: np.ndarray) -> float:
+        """Run the subspace iteration of `leading_triplets`. The largest value alone needs fewer factorizations."""
         matrix = known.matrix(values)
-        _, singular_values, _ = leading_triplets(matrix.dot, matrix.T.dot, known.shape, 1, random)
-        return singular_values[0]
+        right = random.standard_normal((known.shape[1], min(*known.shape, 11)))
+        for _ in range(4):
+            right = np.linalg.qr(matrix.T @ (matrix @ right))[0]
+        image = matrix @ right
+        return np.sqrt(np.linalg.eigvalsh(image.T @ image)[-1])
 
     return float(compute_spectral_norm(1.0 * residuals) / compute_spectral_norm(random_signs * residuals))
 

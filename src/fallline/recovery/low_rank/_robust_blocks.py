@@ -16,7 +16,8 @@ from jax.typing import DTypeLike
 from jaxtyping import Bool, Float, PyTree
 
 from ...core.errors import check_count
-from ...core.running._job import current_job, map_points
+from ...core.running._job import map_points
+from .._sweeps import Sweeps, UnrecordedSweeps, resumes_state_without
 from ..result import Recovered, with_verdict
 from ..structures import Factors
 from ..trivial import BesideMean, beside_mean
@@ -34,7 +35,6 @@ from ._robust_factors import (
     product_distance,
     robust_factors,
 )
-from ._sweeps import Sweeps, UnrecordedSweeps
 
 __all__ = ["recover_in_blocks"]
 
@@ -97,7 +97,8 @@ def recover_in_blocks(
     `robust_pca`. The fit starts from that of a sample of the rows. Return None if the matrix is small or narrow, if the
     run resumes a checkpoint of sweeps over the whole matrix, or if the sample gives no good start.
     """
-    if y.size < _MIN_ENTRIES or min(y.shape) < _MIN_WIDTH or _resumes_whole_sweeps():
+    # Release 0.4.0 used `robust_factors` at every size.
+    if y.size < _MIN_ENTRIES or min(y.shape) < _MIN_WIDTH or resumes_state_without("next_left"):
         return None
     check_count("steps", steps, 0)
 
@@ -133,19 +134,11 @@ def recover_in_blocks(
             int(steps),
             is_done=lambda state: state.has_settled,
             measure=lambda state: state.measures,
-            factors=lambda state: (state.left, state.right),
+            point=lambda state: (state.left, state.right),
         )
     x = restore_units(last_sweep)
     solution = sweeps.solution(x, last_sweep.has_settled, dtype)
     return with_verdict(solution, last_sweep.misfit, _compare_with_means(y, seen, x, floor * data.unit), noise)
-
-
-def _resumes_whole_sweeps() -> bool:
-    """Return whether the call continues a checkpoint of `robust_factors`, which release 0.4.0 used at every size."""
-    with current_job() as job:
-        checkpoint = job.next_checkpoint()
-    saved = checkpoint and checkpoint.load()
-    return saved is not None and any("residuals" in name for name in saved.arrays)
 
 
 def _start_from_sample(

@@ -21,13 +21,13 @@ from jaxtyping import Bool, Float, PyTree
 
 from ...core.errors import check_count
 from ...core.running._job import map_points
+from .._sweeps import Sweeps
 from ..result import Recovered, with_verdict
 from ..structures import Factors
 from ..trivial import BesideMean, beside_mean
 from ._clean_rows import best_subset_rows, is_narrow, trimmed_subspace
 from ._factor_model import balanced, leading_triplets
 from ._regressions import weighted_rows
-from ._sweeps import Sweeps
 
 __all__ = [
     "CUTOFF",

@@ -37,6 +37,10 @@ Initializations use Lanczos' method instead of power iteration, and are normaliz
 complex signals `reweighted-amplitude` has the step size 4: the paper's, 6 as recalled, succeeds less often (at n = 128,
 m = 4n in six of eight trials instead of all).
 
+With the default method, initial point, step size and stopping rule, four or more coded diffraction patterns of 2¹⁸
+measurements in all are fitted on the host: by amplitude flow with momentum and without truncation, from the `optimal`
+start, until the gradient is far below the noise. Where that fails, the method above follows.
+
 Use it for Gaussian measurements and for Fourier transforms with masks (`CodedDiffraction`). No method here finds a
 signal from a single Fourier transform without masks, since shifts and reflections have the same magnitudes.
 """
@@ -75,6 +79,7 @@ from ..operators import Operator, as_operator
 from ..recover import recover
 from ..result import Recovered
 from ..whitening import with_even_columns
+from ._large_diffraction import retrieve_on_host
 
 __all__ = ["METHODS", "Method", "phase_retrieval", "wirtinger"]
 
@@ -263,9 +268,15 @@ def phase_retrieval(
         if definition.step_size is None:
             raise InputError("step_size", step_size, f"none: {method} has no step size")
         check_positive("step_size", step_size)
-    _warn_if_few(op, method, real)
 
     has_defaults = step_size is None and isinstance(stop, str) and (x0 is None or isinstance(x0, str))
+    if method == "truncated-amplitude" and has_defaults and x0 is None:
+        result = retrieve_on_host(
+            op, y, real=real, noise=noise, steps=steps, key=checked_key, options={**options, "stop": stop}
+        )
+        if result is not None:
+            return result
+    _warn_if_few(op, method, real)
 
     def run(step_size: float) -> Recovered:
         """Run the method. With default settings, even out the rows and columns of the operator where that is needed."""

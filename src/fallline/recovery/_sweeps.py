@@ -1,4 +1,4 @@
-"""The sweeps of a low-rank fit in NumPy as one run of `minimize`, with its stopping rules and its `Solution`."""
+"""The sweeps of a fit in NumPy as one run of `minimize`, with its stopping rules and its `Solution`."""
 
 from __future__ import annotations
 
@@ -11,21 +11,22 @@ import numpy as np
 from jax.typing import DTypeLike
 from jaxtyping import PyTree
 
-from ...core.algorithms.solver import State
-from ...core.errors import InputError, check_choice, check_count, check_flag
-from ...core.results.calls import COST, Calls
-from ...core.results.solution import Solution
-from ...core.results.status import OWN_TEST, Ending, Status
-from ...core.running._host_loop import iterate
-from ...core.running._job import stopped_by
-from ...core.running.options import RecordOptions, check_options
-from ...core.running.setup import check_rules
-from ...core.running.stopping import Seen
-from ..structures import Factors
+from ..core.algorithms.solver import State
+from ..core.errors import InputError, check_choice, check_count, check_flag
+from ..core.results.calls import COST, Calls
+from ..core.results.solution import Solution
+from ..core.results.status import OWN_TEST, Ending, Status
+from ..core.running._host_loop import iterate
+from ..core.running._job import current_job, stopped_by
+from ..core.running.options import RecordOptions, check_options
+from ..core.running.setup import check_rules
+from ..core.running.stopping import Seen
+from .structures import Factors
 
-__all__ = ["Sweeps", "UnrecordedSweeps"]
+__all__ = ["Sweeps", "UnrecordedSweeps", "resumes_state_without"]
 
 _S = TypeVar("_S")
+_Point = np.ndarray | tuple[np.ndarray, np.ndarray]  # a signal, or two factors
 _MEASURES = ("value", "gradient_norm")
 
 
@@ -77,12 +78,12 @@ class Sweeps:
         steps: int,
         is_done: Callable[[_S], bool],
         measure: Callable[[_S], dict[str, float]],
-        factors: Callable[[_S], tuple[np.ndarray, np.ndarray]],
+        point: Callable[[_S], _Point],
     ) -> _S:
         """Run one stage of a fit: repeat `sweep(state, step)` from `start`, and return the last state.
 
         The stage ends after `steps` sweeps, when `is_done(state)` is true, or when one of the user's stopping rules is
-        met. `measure(state)` is recorded after each sweep, and `factors(state)` is the point that callbacks see.
+        met. `measure(state)` is recorded after each sweep, and `point(state)` is what callbacks see.
         """
 
         def advance(state: _Judged[_S], step: int) -> _Judged[_S]:
@@ -108,7 +109,7 @@ class Sweeps:
             steps,
             is_done=lambda state: state.test != OWN_TEST or is_done(state.fit),
             measures=lambda state: state.measures,
-            point=lambda state: Factors(*cast(PyTree, factors(state.fit))),
+            point=lambda state: _as_pytree(point(state.fit)),
         )
 
         records = list(loop.records.values())
@@ -117,12 +118,18 @@ class Sweeps:
         self._test = loop.state.test
         return loop.state.fit
 
-    def solution(self, factors: Factors, has_settled: bool, dtype: DTypeLike) -> Solution:
-        """Build the `Solution` of the whole fit from the records of its stages and its final `factors`.
+    def solution(self, point: Factors | np.ndarray, has_settled: bool, dtype: DTypeLike) -> Solution:
+        """Build the `Solution` of the whole fit from the records of its stages and its final `point`.
 
-        `has_settled` says whether the fit's own test of convergence was met. The arrays are converted to `dtype`.
+        `has_settled` says whether the fit's own test of convergence was met. Arrays get the precision of `dtype`.
         """
-        x = Factors(*(jax.device_put(factor.astype(dtype)) for factor in factors))
+
+        def convert(array: np.ndarray) -> jax.Array:
+            return jax.device_put(
+                array.astype(np.result_type(dtype, np.complex64) if np.iscomplexobj(array) else dtype)
+            )
+
+        x = jax.tree.map(convert, point)
 
         # Collect one series for each measure and each oracle. A sweep counts as one gradient, and so does the start.
         recorded_series = {name: np.array([row[name] for row in self.records], dtype) for name in _MEASURES}
@@ -158,7 +165,7 @@ class UnrecordedSweeps(Sweeps):
         steps: int,
         is_done: Callable[[_S], bool],
         measure: Callable[[_S], dict[str, float]],
-        factors: Callable[[_S], tuple[np.ndarray, np.ndarray]],
+        point: Callable[[_S], _Point],
     ) -> _S:
         """Repeat `sweep(state, step)` from `start` until `is_done(state)`, at most `steps` times."""
         state = start
@@ -168,6 +175,21 @@ class UnrecordedSweeps(Sweeps):
             state = sweep(state, step)
         self.records.append(measure(state))
         return state
+
+
+def resumes_state_without(field: str) -> bool:
+    """Return whether the call's next stage continues a checkpoint whose state lacks a field of this name.
+
+    Such a run began with another method, as in an earlier release, and must go on with it.
+    """
+    with current_job() as job:
+        checkpoint = job.next_checkpoint()
+    saved = checkpoint and checkpoint.load()
+    return saved is not None and not any(field in name for name in saved.arrays)
+
+
+def _as_pytree(point: _Point) -> PyTree:
+    return point if isinstance(point, np.ndarray) else Factors._make(point)
 
 
 def _check_names(record: Sequence[str] | None) -> Sequence[str]:

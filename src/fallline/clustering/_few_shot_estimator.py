@@ -1,0 +1,242 @@
+"""The estimator that labels all points from a few labeled ones."""
+
+from __future__ import annotations
+
+from typing import cast
+
+import jax
+import numpy as np
+from jaxtyping import Bool, Float, Int
+from numpy.typing import ArrayLike
+from scipy.spatial.distance import cdist
+from scipy.special import softmax
+from sklearn.base import BaseEstimator, ClassifierMixin
+from sklearn.neighbors import NearestNeighbors
+from sklearn.utils.validation import check_array, check_is_fitted
+
+from ..core.errors import InputError, check_flag, warn
+from ..parts._ignored import warn_ignored
+from ..parts.scaling import ColumnScales
+from ._estimator_inputs import (
+    Points,
+    check_class_labels,
+    learn_scales,
+    prepare_new_points,
+    validate_training_data,
+)
+from ._nearest_labeled import graph_loses, unchecked_labels_warning
+from ._propagation import Propagation, prefers_propagation
+from .transductive_few_shot import transductive_few_shot
+
+__all__ = ["TransductiveFewShot"]
+
+
+_MISSING_LABELS = (-1, "-1", "-1.0", b"-1")  # NumPy turns the number into text where other labels are text
+_MIN_COLUMNS_FOR_DIRECTIONS = 32  # with fewer, normalizing a point loses a large part of its information
+_MIN_KERNEL_WIDTH = 1e-12  # for data in which all points have copies
+
+# If one of these parameters is changed, the user wants prototypes and no graph.
+_PROTOTYPE_DEFAULTS = {"prototypes": "means", "smoothness": 0.7, "neighbors": 2, "corrected": False}
+
+
+class TransductiveFewShot(ClassifierMixin, BaseEstimator):
+    """Labels for all points from a few of them. `transductive_few_shot` says what the arguments are.
+
+    `propagate`: whether the labels spread along a graph of nearest neighbors instead, which suits classes that are no
+    round groups, such as raw pixels. By default cross-validation on the labeled points decides, unless one of
+    `prototypes`, `smoothness`, `neighbors` and `corrected` is changed. The graph uses `directions` from 32 columns on.
+    Both ways take the classes to be about equally large, and so give a rare class too many points. Prototypes that
+    lose to the nearest labeled point are replaced in any case, as by `transductive_few_shot`.
+
+    −1 marks a missing label, as in `LabelSpreading`, also as text among names. After `fit`: `classes_`;
+    `transduction_`, the label of each point, and `label_distributions_`, the soft assignments, of shape (n, classes);
+    `propagates_`, the choice that was made.
+    """
+
+    scales_: ColumnScales | None
+    propagate: bool | None = None  # for estimators that an earlier version has pickled
+    propagates_: bool = False
+    _links_directions: bool = True
+
+    def __init__(
+        self,
+        *,
+        prototypes: str = "means",
+        smoothness: float = 0.7,
+        neighbors: int = 2,
+        center: ArrayLike | None = None,
+        directions: bool = True,
+        corrected: bool = False,
+        standardize: bool = False,
+        propagate: bool | None = None,
+    ):
+        self.prototypes = prototypes
+        self.smoothness = smoothness
+        self.neighbors = neighbors
+        self.center = center
+        self.directions = directions
+        self.corrected = corrected
+        self.standardize = standardize
+        self.propagate = propagate
+
+    def fit(self, X: ArrayLike, y: ArrayLike) -> TransductiveFewShot:
+        """Label all points `X`, of shape (n, d), of which some have a label in `y`, and the others −1."""
+        points, y = validate_training_data(self, X, y, min_points=2)
+        points = learn_scales(self, X, points)
+        labels = self._learn_classes(y)
+        self._learn_center(points)
+
+        self._links_directions = True
+        self.propagates_ = self._try_propagation(points, labels)
+        if not self.propagates_:
+            self._fit_prototypes(points, labels)
+        return self
+
+    def _learn_classes(self, y: np.ndarray) -> Int[np.ndarray, " n"]:
+        """Store `classes_`, and return the index of each point's class, or −1 for an unlabeled point."""
+        is_labeled = np.array([label not in _MISSING_LABELS for label in y.tolist()])
+        if not is_labeled.any():
+            raise InputError("y", "no label", "a labeled point of each class, and −1 for the others")
+        check_class_labels(y[is_labeled])
+
+        self.classes_, class_indices = np.unique(y[is_labeled], return_inverse=True)
+        labels = np.full(len(y), -1)
+        labels[is_labeled] = class_indices
+        return labels
+
+    def _learn_center(self, points: Points) -> None:
+        """Store the center of the points as `_middle`, and their root mean square distance from it as `_spread`."""
+        center = points.mean(axis=0) if self.center is None else self.center
+        self._middle = cast(np.ndarray, check_array(center, ensure_2d=False, dtype="float64", input_name="center"))
+        if self._middle.shape != points.shape[1:]:
+            raise InputError("center", self.center, f"{points.shape[1]} numbers")
+        if self.center is not None and self.scales_ is not None:
+            self._middle = self.scales_.standardize(self._middle)
+        self._spread = np.sqrt(np.mean(np.sum((points - self._middle) ** 2, axis=1))) or 1.0
+
+    def _fit_prototypes(self, points: Points, labels: Int[np.ndarray, " n"]) -> None:
+        """Label the points by `transductive_few_shot`, and store what `predict_proba` needs for new points.
+
+        `labels` has class indices, or −1. `_middle` is the points' center, and `_spread` their root mean square
+        distance from it.
+        """
+        # Pass on the estimator's parameters. The points are centered here, so the function gets the center 0.
+        options = self.get_params()
+        del options["standardize"], options["propagate"]
+        options["center"] = np.zeros(points.shape[1], np.float32)
+        scaled_points = (points - self._middle) / self._spread
+        jax_dtype = jax.dtypes.canonicalize_dtype(np.float64)
+        result = transductive_few_shot(scaled_points.astype(jax_dtype), labels, len(self.classes_), **options)
+
+        if not result.success:
+            warn(f"the prototypes have not come to rest ({result.status})")
+
+        # `result.replaced` is the notice that another labeling was used instead of the prototypes. It is handled below,
+        # and not passed on as a warning.
+        for message in result.warnings:
+            if message != result.replaced:
+                warn(message)
+        self.transduction_ = self.classes_[np.asarray(result.labels)]
+        self.label_distributions_ = np.asarray(result.scores, np.float64)
+
+        if result.replaced:
+            # The prototypes did not suit the points, so new points get the labels of their neighbors in a graph. That
+            # graph is built on the scaled points themselves, not on their directions.
+            self.propagates_ = True
+            self._links_directions = False
+            self._graph = Propagation(scaled_points)
+        else:
+            self._prototypes = np.asarray(result.prototypes, np.float64)
+            self._index_neighbors(self._prototype_features(points), is_labeled=labels >= 0)
+
+    def _index_neighbors(self, features: Points, is_labeled: Bool[np.ndarray, " n"]) -> None:
+        """Store the shift of unlabeled points, an index of the shifted `features`, and the width of the kernel."""
+        self._shift = np.zeros(features.shape[1])
+        if self.corrected and not is_labeled.all():
+            self._shift = features[is_labeled].mean(axis=0) - features[~is_labeled].mean(axis=0)
+        features[~is_labeled] += self._shift
+
+        self._near = NearestNeighbors(n_neighbors=self.neighbors + 1).fit(features)
+        distances, _ = self._near.kneighbors(n_neighbors=self.neighbors)
+        self._width = max(2 * np.mean(distances**2), _MIN_KERNEL_WIDTH)
+
+    def _try_propagation(self, points: Points, labels: Int[np.ndarray, " n"]) -> bool:
+        """Label the points by propagation on a neighbor graph if that is chosen, and return whether it was.
+
+        `propagate=True` forces it and False forbids it. For None it is used if all options of the prototypes have their
+        defaults, cross-validation does not favor class means, and it does not lose to the nearest labeled point. On
+        success, `_graph`, `label_distributions_` and `transduction_` are set. `labels` has class indices, or −1.
+        """
+        check_flag("directions", self.directions)
+        if self.propagate is not None:
+            check_flag("propagate", self.propagate)
+
+        is_option_changed = {
+            name: not np.array_equal(getattr(self, name), default) for name, default in _PROTOTYPE_DEFAULTS.items()
+        }
+        if self.propagate:
+            warn_ignored("with propagate=True", **is_option_changed)
+        elif self.propagate is not None or any(is_option_changed.values()):
+            return False
+
+        features = self._graph_features(points)
+        graph = Propagation(features)
+        if not (self.propagate or prefers_propagation(graph, self._prototype_features(points), labels)):
+            return False
+
+        distributions = graph.distributions(labels)
+        predictions = np.argmax(distributions, axis=1)
+        if graph_loses(graph, predictions, features, labels):
+            if not self.propagate:
+                return False
+            warn("propagate: the graph labels these points worse than the nearest labeled point does; pass None")
+        warning = unchecked_labels_warning(predictions, features, labels)
+        if warning:
+            warn(warning)
+
+        self._graph = graph
+        self.label_distributions_ = distributions
+        self.transduction_ = self.classes_[predictions]
+        return True
+
+    def predict_proba(self, X: ArrayLike) -> Float[np.ndarray, "n classes"]:
+        """Return the class probabilities of new points `X`, of shape (n, classes).
+
+        After label propagation they are a weighted mean over the nearest training points. With prototypes they are one
+        assignment update: softmax(smoothness × the summed probabilities of the neighbors − the cost of each prototype).
+        """
+        check_is_fitted(self)
+        points = prepare_new_points(self, X)
+        if self.propagates_:
+            return self._graph.interpolate(self._graph_features(points), self.label_distributions_)
+
+        # `_shift` is the correction that `fit` applied to unlabeled points, or zero.
+        features = self._prototype_features(points) + self._shift
+        costs = cdist(features, self._prototypes, "sqeuclidean")
+
+        # Prototypes that are modes use the negative Gaussian kernel as the cost, instead of the squared distance.
+        if self.prototypes != "means":
+            costs = -np.exp(-costs / self._width)
+
+        neighbors = self._near.kneighbors(features, return_distance=False)
+        neighbor_votes = self.label_distributions_[neighbors].sum(axis=1)
+        return softmax(self.smoothness * neighbor_votes - costs, axis=1)
+
+    def predict(self, X: ArrayLike) -> np.ndarray:
+        """The most likely class of new points."""
+        best = np.argmax(self.predict_proba(X), axis=1)
+        return self.classes_[best]
+
+    def _graph_features(self, points: Points) -> Points:
+        """Transform points for the graph: as for the prototypes if they have many columns, else only scale them."""
+        if self._links_directions and points.shape[1] >= _MIN_COLUMNS_FOR_DIRECTIONS:
+            return self._prototype_features(points)
+        return (points - self._middle) / self._spread
+
+    def _prototype_features(self, points: Points) -> Points:
+        """Center the points, and scale each to unit length, or without `directions` all by one factor."""
+        centered = points - self._middle
+        if not self.directions:
+            return centered / self._spread
+        norms = np.linalg.norm(centered, axis=1, keepdims=True)
+        return centered / np.where(norms > 0, norms, 1)

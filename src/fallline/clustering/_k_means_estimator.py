@@ -1,0 +1,161 @@
+"""The estimator for power k-means."""
+
+from __future__ import annotations
+
+from typing import Any, cast
+
+import numpy as np
+from jaxtyping import Float
+from numpy.typing import ArrayLike
+from scipy.spatial.distance import cdist
+from sklearn.base import BaseEstimator, ClassNamePrefixFeaturesOutMixin, ClusterMixin, TransformerMixin
+from sklearn.cluster import KMeans as Lloyd
+from sklearn.metrics import pairwise_distances_argmin
+from sklearn.utils.validation import check_is_fitted, validate_data
+
+from ..core.arrays.inputs import as_float64, unmask
+from ..core.errors import InputError, check_count, warn
+from ..parts.scaling import ColumnScales
+from ._annealing import annealed_centers
+from ._estimator_inputs import (
+    Points,
+    Seed,
+    as_generator,
+    learn_scales,
+    prepare_new_points,
+)
+from ._large_k_means import cluster_large, is_large
+from ._relaxed_lloyd import Clustering
+from .power_k_means import power_k_means
+
+__all__ = ["PowerKMeans"]
+
+_LLOYD_TOLERANCE = 1e-4  # scikit-learn's default
+
+
+class PowerKMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixin, BaseEstimator):
+    """Power k-means from seeds of k-means++, then Lloyd's algorithm. `power_k_means` says what `s0` and `eta` are.
+
+    By default the k-means objective chooses `s0`. Of many points a sample is annealed; Lloyd's algorithm sees all.
+    Where points × clusters × (columns + 64) exceeds 2·10⁸, most steps run in float32 on a sample or on 64 principal
+    components, and Lloyd's algorithm ends once a step lowers the inertia by less than 0.05%.
+
+    After `fit`, as with scikit-learn's `KMeans`: `cluster_centers_`, `labels_`, `inertia_`, `n_iter_`. With
+    `standardize` the centers are in the units of `X`, and inertia and distances in the standardized ones.
+    """
+
+    scales_: ColumnScales | None
+
+    def __init__(
+        self,
+        n_clusters: int = 8,
+        *,
+        s0: float | None = None,
+        eta: float = 1.05,
+        max_iter: int = 1000,
+        random_state: Seed = 0,
+        standardize: bool = False,
+    ):
+        self.n_clusters = n_clusters
+        self.s0 = s0
+        self.eta = eta
+        self.max_iter = max_iter
+        self.random_state = random_state
+        self.standardize = standardize
+
+    @property
+    def _n_features_out(self) -> int:
+        return len(self.cluster_centers_)
+
+    def fit(self, X: ArrayLike, y: object = None, sample_weight: ArrayLike | None = None) -> PowerKMeans:
+        """Find `n_clusters` centers of the points `X`, of shape (n, d). A point of weight 2 counts as two points.
+
+        The scales of `standardize` are an exception: for them, all points of positive weight count alike.
+        """
+        check_count("n_clusters", self.n_clusters, 1)
+        check_count("max_iter", self.max_iter, 1)
+        power_k_means(-1.0 if self.s0 is None else self.s0, eta=self.eta)  # called only to check both arguments
+        generator = as_generator(self.random_state)
+        points = cast(Points, validate_data(self, unmask(X), dtype=[np.float64, np.float32]))
+
+        # A large problem takes a faster path that works mostly in float32. A small one is solved in float64.
+        is_large_problem = is_large(points.shape, self.n_clusters)
+        if not is_large_problem:
+            points = points.astype(np.float64, copy=False)
+        if self.n_clusters > len(points):
+            raise InputError("n_clusters", self.n_clusters, f"at most the number of points, n_samples={len(points)}")
+
+        weights = _as_sample_weights(sample_weight, len(points))
+        positive_weight_rows = slice(None) if weights is None else weights > 0
+        positive_weight_count = len(points[positive_weight_rows])
+        if self.n_clusters > positive_weight_count:
+            got = f"{positive_weight_count} weights above zero"
+            raise InputError("sample_weight", got, f"at least n_clusters={self.n_clusters}")
+
+        # This sets `scales_`, and standardizes the points if `standardize` is set.
+        points = learn_scales(self, X, points, positive_weight_rows)
+
+        # Anneal by power k-means and finish with Lloyd's algorithm; `cluster_large` does both.
+        settings = (int(self.n_clusters), self.s0, self.eta, self.max_iter, generator)
+        if is_large_problem:
+            clustering = cluster_large(points, weights, *settings)
+            annealing_steps = 0  # not counted in `n_iter_`, since they see only a small sample
+        else:
+            masses = None if weights is None else weights[positive_weight_rows]
+            centers, annealing_steps = annealed_centers(points[positive_weight_rows], *settings, masses)
+            clustering = self._run_lloyd(points, centers, weights)
+        if self.max_iter > 1 and clustering.steps == self.max_iter:
+            warn(f"Lloyd's algorithm has not converged in max_iter={self.max_iter} steps")
+
+        self.cluster_centers_ = clustering.centers
+        if self.scales_ is not None:
+            self.cluster_centers_ = self.scales_.restore(self.cluster_centers_)
+        self.labels_ = clustering.labels
+        self.inertia_ = clustering.inertia
+        self.n_iter_ = annealing_steps + clustering.steps
+        return self
+
+    def _run_lloyd(self, points: Points, centers: np.ndarray, weights: Float[np.ndarray, " n"] | None) -> Clustering:
+        """Run scikit-learn's `KMeans` from these centers."""
+        # Its tolerance is relative to the unweighted variance, which points of small weight may dominate.
+        tolerance = _LLOYD_TOLERANCE if weights is None else 0.0
+        lloyd = Lloyd(self.n_clusters, init=cast(Any, centers), max_iter=self.max_iter, tol=tolerance)
+        lloyd.fit(points, sample_weight=weights)
+        return Clustering(lloyd.cluster_centers_, np.asarray(lloyd.labels_), cast(float, lloyd.inertia_), lloyd.n_iter_)
+
+    def _points_and_centers(self, X: ArrayLike) -> tuple[Points, Points]:
+        """Return new points and the centers in the units of the fit, shifted so that the centers have the mean 0."""
+        check_is_fitted(self)
+        scales: ColumnScales | None = getattr(self, "scales_", None)  # one that an earlier version pickled has none
+        centers = self.cluster_centers_ if scales is None else scales.standardize(self.cluster_centers_)
+        mean = centers.mean(axis=0)
+        return prepare_new_points(self, X) - mean, centers - mean
+
+    def predict(self, X: ArrayLike) -> np.ndarray:
+        """The nearest center of each row of `X`."""
+        return pairwise_distances_argmin(*self._points_and_centers(X)).astype(np.int32)
+
+    def transform(self, X: ArrayLike) -> Float[np.ndarray, "n k"]:
+        """The distances of each row of `X` from the centers."""
+        return cdist(*self._points_and_centers(X))
+
+    def score(self, X: ArrayLike, y: object = None, sample_weight: ArrayLike | None = None) -> float:
+        """Minus the weighted sum of the squared distances of the rows of `X` from their nearest centers."""
+        points, centers = self._points_and_centers(X)
+        weights = _as_sample_weights(sample_weight, len(points))
+        points -= centers[pairwise_distances_argmin(points, centers)]
+        squared_distances = np.einsum("nd,nd->n", points, points)
+        return -float(np.sum(squared_distances if weights is None else weights * squared_distances))
+
+
+def _as_sample_weights(sample_weight: ArrayLike | None, count: int) -> Float[np.ndarray, " n"] | None:
+    """Check the weights of `count` points. One number is the weight of each."""
+    if sample_weight is None:
+        return None
+    expected = f"{count} numbers of at least 0, not all zero"
+    weights = as_float64("sample_weight", sample_weight, expected)
+    if weights.shape not in ((), (count,)):
+        raise InputError("sample_weight", f"the shape {weights.shape}", expected)
+    if weights.min() < 0 or not weights.any():
+        raise InputError("sample_weight", f"a weight of {weights.min():g}", expected)
+    return weights * np.ones(count)

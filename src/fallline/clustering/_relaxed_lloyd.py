@@ -1,0 +1,116 @@
+"""Seeding and Lloyd's algorithm for many clusters, in the precision of the points, which must be centered.
+
+With hundreds of centers the search for the nearest one takes most of the time, and NumPy's `argmin` is several times as
+fast as scikit-learn's loop. Each center also moves beyond the mean of its cluster, which saves about a third of the
+steps. Any factor below 2 still lowers the inertia.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+import numpy as np
+from jaxtyping import Float, Int
+from scipy import sparse
+
+from ._annealing import Centers, Masses, Points
+
+__all__ = ["Clustering", "average_clusters", "draw_seeds", "run_lloyd"]
+
+Labels = Int[np.ndarray, " n"]
+
+_RELAXATION = 1.6  # nearer to 2, the centers of clusters that no longer change swing for many steps
+_MIN_RELATIVE_GAIN = 5e-4  # of the inertia in one step; all later steps together gain a few tenths of a percent
+_BLOCK_SIZE = 2**18  # numbers in a temporary array, which stays in the processor's cache
+
+
+class Clustering(NamedTuple):
+    """The centers, each point's cluster, the weighted sum of squared distances, and the steps on all points."""
+
+    centers: Centers
+    labels: Labels
+    inertia: float
+    steps: int
+
+
+def draw_seeds(points: Points, masses: Masses, count: int, generator: np.random.RandomState) -> Centers:
+    """Choose `count` of the points by greedy k-means++: each is the best of a few, drawn by their squared distances."""
+    trial_count = 2 + int(math.log(count))  # as in scikit-learn
+    rounded_masses = masses.astype(points.dtype)
+
+    # With two more columns, one product gives −2 x·y + ‖x‖² + ‖y‖².
+    squared_norms = np.einsum("nd,nd->n", points, points)
+    ones = np.ones_like(squared_norms)
+    queries = np.column_stack([-2 * points, squared_norms, ones])
+    targets = np.vstack([points.T, ones, squared_norms]).copy()
+
+    seeds = [int(generator.choice(len(points), p=masses / masses.sum()))]
+    nearest_distances = queries[seeds[0]] @ targets
+    for _ in range(count - 1):
+        cumulative = np.cumsum(masses * np.maximum(nearest_distances, 0))
+        trials = np.searchsorted(cumulative, cumulative[-1] * generator.random_sample(trial_count))
+        distances = np.minimum(queries[trials] @ targets, nearest_distances)
+        best = np.argmin(distances @ rounded_masses)
+        seeds.append(int(trials[best]))
+        nearest_distances = distances[best]
+    return points[seeds].astype(np.float64)
+
+
+def run_lloyd(points: Points, masses: Masses, centers: Centers, max_steps: int) -> Clustering:
+    """Run Lloyd's algorithm from `centers`, until a step gains less than a small fraction of the inertia."""
+    squared_norms = np.einsum("nd,nd->n", points, points)
+    previous_inertia = math.inf
+    means = centers
+    step = 0
+    while step < max_steps:
+        step += 1
+        labels, offsets = _assign(points, centers)
+        squared_distances = np.maximum(squared_norms + offsets, 0)
+        cluster_masses = np.bincount(labels, masses, len(centers))
+        means = average_clusters(points, masses, labels, len(centers))
+
+        # This is the inertia about the means, which are nearer to their points than the centers are.
+        inertia = masses @ squared_distances - cluster_masses @ np.sum((means - centers) ** 2, axis=1)
+        centers = centers + _RELAXATION * (means - centers)
+
+        # An empty cluster starts again at one of the points that add most to the inertia.
+        empty = np.flatnonzero(cluster_masses == 0)
+        if len(empty):
+            worst = np.argsort(masses * squared_distances)[-len(empty) :]
+            centers[empty] = means[empty] = points[worst]
+        if previous_inertia - inertia <= _MIN_RELATIVE_GAIN * abs(inertia):
+            break
+        previous_inertia = inertia
+
+    labels, offsets = _assign(points, means)
+    return Clustering(means, labels, float(masses @ np.maximum(squared_norms + offsets, 0)), step)
+
+
+def _assign(points: Points, centers: Centers) -> tuple[Labels, Float[np.ndarray, " n"]]:
+    """Return the nearest center of each point, and its squared distance minus the point's squared norm."""
+    # The last row adds ‖center‖² in the product with points that end in 1. That pays unless the points are wide.
+    coefficients = np.vstack([-2 * centers.T, np.sum(centers**2, axis=1)]).astype(points.dtype, order="C")
+    is_wide = points.shape[1] > len(centers)
+    labels = np.empty(len(points), np.int32)
+    offsets = np.empty(len(points), points.dtype)
+
+    block_length = max(_BLOCK_SIZE // len(centers), 256)  # shorter blocks make slow matrix products
+    for start in range(0, len(points), block_length):
+        block = slice(start, start + block_length)
+        rows = points[block]
+        if is_wide:
+            scores = rows @ coefficients[:-1] + coefficients[-1]
+        else:
+            scores = np.hstack([rows, np.ones_like(rows[:, :1])]) @ coefficients
+        labels[block] = scores.argmin(axis=1)
+        offsets[block] = scores[np.arange(len(scores)), labels[block]]
+    return labels, offsets
+
+
+def average_clusters(points: Points, masses: Masses, labels: Labels, cluster_count: int) -> Centers:
+    """Return the weighted mean of each cluster's points, and 0 for a cluster without mass."""
+    cluster_masses = np.bincount(labels, masses, cluster_count)
+    fractions = masses / np.where(cluster_masses > 0, cluster_masses, 1)[labels]
+    entries = (fractions.astype(points.dtype), labels, np.arange(len(points) + 1))
+    return (sparse.csc_array(entries, (cluster_count, len(points))) @ points).astype(np.float64)

@@ -1,0 +1,225 @@
+"""The estimator that fills in the missing entries of a table."""
+
+from __future__ import annotations
+
+import functools
+
+import numpy as np
+import pandas as pd
+from numpy.typing import ArrayLike
+from sklearn.utils.validation import check_is_fitted
+
+from ...core.errors import first_names, warn
+from ...parts.scaling import column_names
+from ._completion import best_normal_model, column_scales, held_out_mask
+from ._factor_model import FactorModel, Known, column_means, fit_factors, posterior_rows
+from ._held_out import HeldOut
+from ._model_choice import (
+    Seed,
+    best_factor_model,
+    check_settings_and_seed,
+    trust_and_error,
+    warn_if_unsettled,
+)
+from ._normal_table import NormalModel, conditional_means, count_affordable_rows, fit_normal
+from ._row_samples import sample_rows
+from ._table_transformer import MAX_NAMED, Table, TableTransformer
+
+__all__ = ["LowRankImputer"]
+
+_OUTLIER_DISTANCE = 30  # times the range of the central 90% of a column; one such entry in 10,000 doubles its variance
+_FOLDS = 5
+_MIN_CROSS_VALIDATED = 50  # entries; fewer cannot show that a model beats the means
+_MIN_SIGNED_ENTRIES = 20  # known entries of one sign, after which the next has the other one with a chance below 5%
+
+# Rows of a long table on which models are compared. With k rows for each column, estimating the covariance raises the
+# error of a prediction by about 1 / 2k, and that of a factor model by less.
+_SAMPLE_ENTRIES = 100_000
+_SAMPLE_ROWS_PER_COLUMN = 25
+_NEARLY_EXACT = 0.02  # held-out error in standard deviations; the smallest shrinkage alone causes about a tenth of this
+
+
+class LowRankImputer(TableTransformer):
+    """Fill in the NaN of a table from the known entries of their rows. Known entries stay as they are.
+
+    **Arguments:**
+    - `rank`: of the centered table. By default held-out entries choose among ranks and the full covariance.
+    - `max_iter`: the most sweeps of a fit; `random_state`: for the held-out entries and the initial point.
+
+    Of a long table, a sample of the rows chooses the model, so that the time grows in proportion to the rows.
+    The units of the columns do not matter. A data frame gives a data frame with the same index and columns. The fit is
+    by least squares: it warns of gross outliers, which `RobustLowRank` tolerates. A column with 20 or more known
+    entries that all have one sign keeps it: a prediction beyond 0 becomes the known entry nearest to 0. Where
+    held-out entries are predicted no better than by the means of the columns, it warns and fills in about these.
+
+    After `fit`: `rank_`, the number of columns for the full covariance; `n_iter_`; `held_out_error_`, in standard
+    deviations of the columns, or NaN for fewer than 200 known entries.
+
+    **Example:**
+
+    ```pycon
+    >>> import numpy as np
+    >>> import pandas as pd
+    >>> import fallline as fl
+    >>> meters = np.random.default_rng(0).uniform(1, 2, 200)
+    >>> table = pd.DataFrame({"meters": meters, "feet": meters / 0.3048})
+    >>> imputer = fl.recovery.LowRankImputer().fit(table)
+    >>> print(imputer.transform(pd.DataFrame({"meters": [1.524], "feet": [np.nan]})).round(2))
+       meters  feet
+    0    1.52   5.0
+    ```
+    """
+
+    _nearest_to_zero: np.ndarray | float = np.nan  # for imputers that were pickled by release 0.3.0
+    _trust: float = 1.0  # and for those of release 0.4.0
+
+    def __init__(self, rank: int | None = None, *, max_iter: int = 200, random_state: Seed = 0):
+        self.rank = rank
+        self.max_iter = max_iter
+        self.random_state = random_state
+
+    def fit(self, X: ArrayLike, y: object = None) -> LowRankImputer:
+        """Learn how the columns of `X`, of shape (n, d) with NaN for missing entries, predict each other."""
+        table = self._convert_table(X, reset=True)
+        random = check_settings_and_seed(self.rank, self.max_iter, self.random_state, table.shape)
+        is_empty = self._warn_of_empty_columns(X, table)
+
+        # Fill the columns without any known entry with 0, so that their statistics are defined.
+        table_without_empty_columns = np.where(is_empty, 0, table)
+        _warn_of_outliers(X, table_without_empty_columns)
+
+        minima = np.nanmin(table_without_empty_columns, axis=0)
+        maxima = np.nanmax(table_without_empty_columns, axis=0)
+        self._is_constant = minima == maxima
+
+        # A column whose many known entries all have one sign is taken to be an amount, such as a price or a count.
+        # Store its entry nearest to 0, which replaces predictions of the wrong sign. The other columns store NaN.
+        has_many_entries = np.sum(~np.isnan(table), axis=0) >= _MIN_SIGNED_ENTRIES
+        is_nonnegative = has_many_entries & (minima >= 0)
+        is_nonpositive = has_many_entries & (maxima <= 0)
+        self._nearest_to_zero = np.select([is_nonnegative, is_nonpositive], [minima, maxima], np.nan)
+
+        # The model is fitted to centered columns, each divided by its standard deviation.
+        self._scales = column_scales(Known.from_table(table), True)[0]
+        self._means = np.nanmean(table_without_empty_columns, axis=0)
+        self._fit_best_model((table - self._means) / self._scales, random)
+        return self
+
+    def _fit_best_model(self, standardized: Table, random: np.random.Generator) -> None:
+        """Choose between a normal model and factor models by held-out entries, and fit the winner.
+
+        A normal model has a full covariance of the rows, and a factor model a low rank. A long table is represented by
+        a sample of its rows; a winning normal model is then refitted to as many rows as is cheap. This sets `_model`,
+        `n_iter_`, `rank_`, `held_out_error_`, and `_trust`, the factor from 0 to 1 by which the predicted deviations
+        from the means are shrunk.
+        """
+        width = standardized.shape[1]
+        sample = sample_rows(standardized, max(_SAMPLE_ENTRIES // width, _SAMPLE_ROWS_PER_COLUMN * width), random)
+        is_long = len(sample) < len(standardized)
+        known = Known.from_table(sample)
+        is_held_out = held_out_mask(known, random)
+        training = known.subset(~is_held_out)
+        tested = known.subset(is_held_out)
+
+        # These defaults hold for a normal model without held-out entries.
+        self._model: NormalModel | FactorModel
+        self.n_iter_ = 1
+        self.rank_ = standardized.shape[1]
+        self.held_out_error_ = np.nan
+        self._trust = 1.0
+        if not known.values.any() or (self.rank is None and not is_held_out.any()):
+            # There is nothing to compare models on. Use a normal model with the shrinkage of a prior that is worth one
+            # row.
+            self._model = fit_normal(standardized, 1 / len(standardized))
+            if len(known.values) >= _MIN_CROSS_VALIDATED and known.values.any():
+                self._trust = trust_and_error(_cross_validate(known, 1 / len(standardized), random))[0]
+            return
+
+        def fit(entries: Known, start: int | FactorModel) -> FactorModel:
+            return fit_factors(entries, start, int(self.max_iter), random, noise_by_column=True)
+
+        # The trial is None if the user has fixed the rank, or if normal models would take too long.
+        normal_trial = best_normal_model(training, tested) if self.rank is None else None
+        # A factor model is a normal model with a restricted covariance. With many rows the restriction gains nothing,
+        # unless the rank is exact and the shrinkage of the covariance is what limits the error.
+        factor_model = None
+        if not (normal_trial and is_long and normal_trial.error > _NEARLY_EXACT):
+            factor_model, self.held_out_error_ = best_factor_model(functools.partial(fit, training), tested, self.rank)
+
+        if normal_trial and (factor_model is None or normal_trial.error <= self.held_out_error_):
+            row_count = max(count_affordable_rows(sample), len(sample))
+            self._model = fit_normal(
+                sample_rows(standardized, row_count, random), normal_trial.shrinkage, normal_trial.model
+            )
+            predictions = conditional_means(training.table(), normal_trial.model)[tested.rows, tested.columns]
+        else:
+            assert factor_model is not None
+            self._model = fit(known, factor_model)
+            self.n_iter_ = self._model.steps
+            warn_if_unsettled(self._model.has_settled, self.max_iter)
+            self.rank_ = factor_model.left.means.shape[1]
+            predictions = tested.product(factor_model.left.means, factor_model.right.means)
+
+        if is_held_out.any():
+            trial = HeldOut(tested.values, predictions, column_means(training)[tested.columns])
+            self._trust, self.held_out_error_ = trust_and_error(trial)
+
+    def transform(self, X: ArrayLike) -> Table | pd.DataFrame:
+        """Fill in the NaN of `X`. Each row is filled in alone, and one without a known entry gets the means."""
+        check_is_fitted(self)
+        table = self._convert_table(X, reset=False)
+        model = self._model
+
+        # Constant columns tell nothing about the others, so they count as missing.
+        standardized = np.where(self._is_constant, np.nan, (table - self._means) / self._scales)
+        if isinstance(model, NormalModel):
+            predictions = conditional_means(standardized, model)
+        else:
+            # Infer each row's left factor from its known entries, and multiply by the fitted right factor.
+            pattern = (~np.isnan(standardized)).astype(float)
+            data = np.nan_to_num(standardized)
+            predictions = (
+                posterior_rows(pattern, data, model.right, model.noise, model.left).means @ model.right.means.T
+            )
+
+        # Shrink toward the means by the factor `_trust` that the held-out entries supported, and restore the units.
+        predictions = np.where(self._is_constant, 0, self._trust * predictions) * self._scales + self._means
+
+        # A column of one sign stores its known entry nearest to 0 (the others NaN), which replaces wrong signs.
+        has_wrong_sign = (np.sign(predictions) != np.sign(self._means)) & ~np.isnan(self._nearest_to_zero)
+        predictions = np.where(has_wrong_sign, self._nearest_to_zero, predictions)
+        return self._label_like(X, np.where(np.isnan(table), predictions, table))
+
+
+def _cross_validate(known: Known, shrinkage: float, random: np.random.Generator) -> HeldOut:
+    """Predict each entry of a small table by a normal model that was fitted without its fold.
+
+    Return the predicted entries' values, their predictions, and the training means of their columns.
+    """
+    # Sort the entries by column, and randomly within each. Dealing them out in turn gives each fold an equal share of
+    # every column.
+    order = np.lexsort((random.random(len(known.values)), known.columns))
+    folds = np.argsort(order) % _FOLDS
+
+    # A column with at most two entries needs them for its variance.
+    may_be_held_out = np.bincount(known.columns)[known.columns] > 2
+    fold_results = []
+    for fold in range(_FOLDS):
+        is_held = may_be_held_out & (folds == fold)
+        training = known.subset(~is_held)
+        tested = known.subset(is_held)
+        table = training.table()
+        filled = conditional_means(table, fit_normal(table, shrinkage))
+        fold_results.append(
+            (tested.values, filled[tested.rows, tested.columns], column_means(training)[tested.columns])
+        )
+    return HeldOut(*map(np.concatenate, zip(*fold_results, strict=True)))
+
+
+def _warn_of_outliers(X: ArrayLike, table: Table) -> None:
+    """Name the columns whose mean and variance a few entries decide, such as a code for a missing value."""
+    minima, low, high, maxima = np.nanquantile(table, [0, 0.05, 0.95, 1], axis=0, method="nearest")
+    has_outlier = (high > low) & (np.maximum(maxima - high, low - minima) > _OUTLIER_DISTANCE * (high - low))
+    if has_outlier.any():
+        names = first_names(np.array(column_names(X, table.shape[1]))[has_outlier].tolist(), MAX_NAMED)
+        warn(f"X: outliers in {names} distort the filled entries; replace them by NaN, or take logarithms")

@@ -1,0 +1,98 @@
+"""What the low-rank estimators share: their settings, and the choice of a rank by held-out entries."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import TypeVar
+
+import numpy as np
+from sklearn.utils.validation import check_random_state
+
+from ...core.errors import InputError, check_count, warn
+from ._completion import rms
+from ._factor_model import FactorModel, Known
+from ._held_out import NO_BETTER, Compression, HeldOut
+from ._mean_field import MeanFieldModel
+
+__all__ = [
+    "MAX_RANK",
+    "Seed",
+    "best_factor_model",
+    "check_settings_and_seed",
+    "trust_and_error",
+    "warn_if_unsettled",
+]
+
+Seed = int | np.random.RandomState | None
+_Model = TypeVar("_Model", FactorModel, MeanFieldModel)
+
+_MIN_RANK_GAIN = 0.995  # a doubled rank must lower the held-out error to this fraction to be worth its time
+MAX_RANK = 64  # a sweep costs the cube of the rank for each row; give `rank` for more
+
+
+def trust_and_error(trial: HeldOut, compression: Compression | None = None) -> tuple[float, float]:
+    """Return the factor by which to shrink a model's deviations from the means, and the held-out error after that.
+
+    It warns if the model predicts no better than the means.
+    """
+    # A few large values decide the errors on the given scale, so that a real gain shows only on the compressed one.
+    if compression and trial.relative_error <= 1 and HeldOut(*map(compression.compress, trial)).beats_means:
+        return 1.0, rms(trial.predictions - trial.values)
+    if not trial.beats_means:
+        warn(f"X: {NO_BETTER}, so the predictions stay near these")
+    predictions = trial.means + trial.trust * (trial.predictions - trial.means)
+    return trial.trust, rms(predictions - trial.values)
+
+
+def check_settings_and_seed(rank: int | None, max_iter: int, seed: Seed, shape: tuple[int, ...]) -> np.random.Generator:
+    """Check the arguments that all estimators have, and make their generator."""
+    check_count("max_iter", max_iter, 1)
+    if rank is not None:
+        check_count("rank", rank, 1)
+        if rank > min(shape):
+            raise InputError("rank", rank, f"at most n_samples={shape[0]} and n_features={shape[1]}")
+    try:
+        return np.random.default_rng(check_random_state(seed).randint(2**31))
+    except ValueError:
+        raise InputError("random_state", repr(seed), "a seed, or NumPy's RandomState") from None
+
+
+def _candidate_ranks(shape: tuple[int, int], max_rank: int) -> Iterator[int]:
+    """Yield 2, 4, 8, … and at last the largest rank that the shape and `max_rank` allow."""
+    rank = 2
+    largest = min(*shape, max_rank)
+    while rank < largest:
+        yield rank
+        rank *= 2
+    yield largest
+
+
+def best_factor_model(
+    fit: Callable[[int], _Model], held: Known, rank: int | None, max_rank: int = MAX_RANK
+) -> tuple[_Model, float]:
+    """Return the model `fit(rank)` with its error on `held`, or NaN if nothing is held out.
+
+    Without a `rank`, the rank doubles as long as that lowers the error.
+    """
+    best_model = None
+    best_error = np.inf
+    candidates = _candidate_ranks(held.shape, max_rank) if rank is None else [int(rank)]
+    for candidate in candidates:
+        model = fit(candidate)
+        if not len(held.values):
+            return model, np.nan
+        error = rms(held.product(model.left.means, model.right.means) - held.values)
+        is_clear_gain = best_model is None or error < _MIN_RANK_GAIN * best_error
+        if best_model is None or error < best_error:
+            best_model = model
+            best_error = error
+        is_exact = error < 1e-6 * rms(held.values)
+        if not is_clear_gain or is_exact:
+            break
+    assert best_model is not None
+    return best_model, best_error
+
+
+def warn_if_unsettled(has_settled: bool, steps: int) -> None:
+    if not has_settled:
+        warn(f"the fit has not converged in max_iter={steps} sweeps")

@@ -1,0 +1,119 @@
+"""The estimator that replaces the rows of a table by their low-rank parts."""
+
+from __future__ import annotations
+
+import numpy as np
+import pandas as pd
+from numpy.typing import ArrayLike
+from sklearn.utils.validation import check_is_fitted
+
+from ...core.errors import InputError, check_count, check_flag, check_positive, warn
+from ..result import misfit_cause
+from ._model_choice import (
+    Seed,
+    check_settings_and_seed,
+    warn_if_unsettled,
+)
+from ._robust_factors import (
+    column_spreads,
+    median_deviations,
+    median_sizes,
+    robust_factors,
+    robust_misfits,
+    robust_rows,
+)
+from ._table_transformer import Table, TableTransformer
+from .column_units import large_columns
+
+__all__ = ["RobustLowRank"]
+
+
+class RobustLowRank(TableTransformer):
+    """Replace each row of a table by its low-rank part, without its gross errors, as `robust_pca` does. NaN is missing.
+
+    **Arguments:**
+    - `rank`: of the table, which is not centered: a mean counts as 1.
+    - `standardize`: whether each column is divided by its median absolute deviation, for columns in different units.
+      By default they are if some vary ten times as much as most.
+    - `noise`: the largest relative misfit of the entries without errors, as for `robust_pca`. Above it `fit` warns.
+    - `max_iter`, `random_state`: as for `LowRankImputer`.
+
+    After `fit`: `components_`, orthonormal rows of shape (rank, d) that span the low-rank part; `n_iter_`.
+
+    **Example:**
+
+    ```pycon
+    >>> import numpy as np
+    >>> import fallline as fl
+    >>> rows = np.outer(np.arange(1.0, 31), np.arange(1.0, 7))
+    >>> model = fl.recovery.RobustLowRank(1).fit(rows)
+    >>> print(model.transform([[2, 4, 6, 99, 10, 12]]).round(2))
+    [[ 2.  4.  6.  8. 10. 12.]]
+    ```
+    """
+
+    noise: float = 0.1  # for estimators that were pickled by release 0.4.0
+
+    def __init__(
+        self,
+        rank: int = 1,
+        *,
+        standardize: bool | None = None,
+        noise: float = 0.1,
+        max_iter: int = 200,
+        random_state: Seed = 0,
+    ):
+        self.rank = rank
+        self.standardize = standardize
+        self.noise = noise
+        self.max_iter = max_iter
+        self.random_state = random_state
+
+    def fit(self, X: ArrayLike, y: object = None) -> RobustLowRank:
+        """Find the subspace of the rows of `X`, of shape (n, d)."""
+        table = self._convert_table(X, reset=True)
+        check_count("rank", self.rank, 1)
+        check_positive("noise", self.noise)
+        check_flag("standardize", False if self.standardize is None else self.standardize)
+        random = check_settings_and_seed(self.rank, self.max_iter, self.random_state, table.shape)
+        self._warn_of_empty_columns(X, table)
+
+        is_observed = ~np.isnan(table)
+        table = np.nan_to_num(table)
+        if not table.any():
+            raise InputError("X", "all zeros", "data of a signal other than 0")
+
+        # All columns share one scale, unless they are to be standardized or some vary far more than the others.
+        median_magnitudes = median_sizes(table, is_observed)
+        deviations = median_deviations(table, is_observed)
+        self._scales = np.full(len(median_magnitudes), np.median(median_magnitudes[median_magnitudes > 0]))
+        varies = deviations > 1e-9 * median_magnitudes  # by more than rounding errors
+        if self.standardize or (self.standardize is None and len(large_columns(varies * deviations))):
+            # Each column takes its median deviation, or if it is constant its magnitude, or else the shared scale.
+            self._scales = np.select([varies, median_magnitudes > 0], [deviations, median_magnitudes], self._scales)
+        table = table / self._scales
+
+        fit = robust_factors(
+            table, None if is_observed.all() else is_observed, int(self.rank), None, self.max_iter, random
+        )
+        warn_if_unsettled(fit.has_settled, self.max_iter)
+
+        # Warn if the entries without gross errors are fitted poorly, or hardly better than by the columns' means.
+        misfit, comparison_with_means = robust_misfits(table, is_observed, fit)
+        cause = misfit_cause(misfit, float(comparison_with_means.share), self.noise)
+        if cause:
+            warn(f"X: a matrix of rank {self.rank} does not explain the table ({cause}); raise `rank`, or `noise`")
+
+        # `transform` needs the right factor, and each column's typical residual and range of ordinary entries.
+        self._right = fit.right
+        self.n_iter_ = fit.steps
+        self._spreads = column_spreads(table, is_observed, fit.left @ fit.right.T)
+        self.components_ = np.linalg.qr(fit.right * self._scales[:, None])[0].T
+        return self
+
+    def transform(self, X: ArrayLike) -> Table | pd.DataFrame:
+        """Return the low-rank part of each row of `X`. The rest of `X` is gross errors and noise."""
+        check_is_fitted(self)
+        table = self._convert_table(X, reset=False) / self._scales
+        left = robust_rows(np.nan_to_num(table), ~np.isnan(table), self._right, self._spreads)
+        return self._label_like(X, left @ self._right.T * self._scales)

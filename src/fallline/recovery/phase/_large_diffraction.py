@@ -1,0 +1,239 @@
+"""The default of `phase_retrieval` for large coded diffraction patterns: amplitude flow with momentum, on the host.
+
+Nothing is compiled, and each mask is handled by itself, so that no temporary array has the size of all data. The signal
+is scaled so that the operator A has orthonormal columns. From the start `optimal` of `starts.py`, the iteration is
+
+    g = A*(u − √y u/|u|) with u = A z,     p ← β p − μ g,     z ← z + p.
+
+With four masks or more truncation is not needed, and it would raise the error of noisy data.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any, NamedTuple, cast
+
+import jax
+import numpy as np
+import scipy
+from jaxtyping import Float, Inexact, PyTree
+
+from ...core.errors import check_count, check_positive, is_traced, is_transformed
+from ...core.running._job import map_points
+from ...parts._threads import map_in_threads
+from ...parts.generators import generator
+from .._sweeps import Sweeps, resumes_state_without
+from .._unmeasured import with_unmeasured
+from ..losses import Amplitude
+from ..operators import CodedDiffraction, Operator
+from ..problem import convert_data
+from ..result import Recovered, with_verdict
+from ..trivial import BesideMean, beside_mean
+
+__all__ = ["retrieve_on_host"]
+
+Signal = Inexact[np.ndarray, "..."]
+
+_MIN_MEASUREMENTS = 2**18  # with fewer, a compiled run takes about as long as its compiling
+_MIN_MASKS = 4
+
+# The curvature of the loss is at most 1, and near the solution above 0.1. These are the heavy ball's best values there.
+_STEP_SIZE = 1.8
+_MOMENTUM = 0.3
+_MAX_STEPS = 200  # about 15 suffice with eight masks, and 100 with four
+
+_LANCZOS_VECTORS = 14  # which suffice for a million pixels and eight masks; ARPACK restarts if they do not
+_LANCZOS_RESTARTS = 8
+_LANCZOS_TOLERANCE = 0.05  # the eigenvector itself is off the signal by 0.3 or more
+
+_SETTLED_GRADIENT = 0.01  # relative to the statistical error of the signal, which further steps lower by under 0.1%
+_EXACT_GRADIENT = 1e-8  # relative to the signal, as for `recover`
+_MAX_NOISY_MISFIT = 0.2  # that of six photons a pixel; a larger one may be that of a spurious minimum
+_JUDGED_MEASUREMENTS = 100_000  # which tell the misfit of their mean to a fraction of a percent
+
+
+class _Patterns(NamedTuple):
+    """Masks whose squared magnitudes sum to 1 in each pixel, and the measured magnitudes, in a unit near their size.
+
+    A signal z for these stands for the user's signal `signal_units` · z. `real` says whether it is real.
+    """
+
+    masks: Inexact[np.ndarray, "L ..."]
+    magnitudes: Float[np.ndarray, "L ..."]
+    signal_units: Float[np.ndarray, ...]
+    real: bool
+
+    def measure(self, index: int, signal: Signal) -> Signal:
+        """Return the unitary Fourier transform of the signal behind one mask."""
+        return np.asarray(scipy.fft.fftn(self.masks[index].conj() * signal, norm="ortho", overwrite_x=True))
+
+    def back_project(self, index: int, waves: Signal) -> Signal:
+        """Apply the adjoint of `measure`. This overwrites `waves`."""
+        signal = np.asarray(scipy.fft.ifftn(waves, norm="ortho", overwrite_x=True))
+        signal *= self.masks[index]
+        return signal.real if self.real else signal
+
+    def zeros(self) -> Signal:
+        return np.zeros(self.masks.shape[1:], self.magnitudes.dtype if self.real else self.masks.dtype)
+
+
+class _Descent(NamedTuple):
+    """A signal, the step that led to it, and the gradient and the norm of the residuals there."""
+
+    signal: Signal
+    velocity: Signal
+    gradient: Signal
+    residual_norm: float
+
+
+def retrieve_on_host(
+    op: Operator, y: PyTree, *, real: bool, noise: float, steps: int, key: jax.Array, options: Mapping[str, object]
+) -> Recovered | None:
+    """Recover a signal from large coded diffraction patterns. The arguments are those of `phase_retrieval`.
+
+    Return None for other measurements, and where the run may have failed, so that the compiled method is needed.
+    """
+    if type(op) is not CodedDiffraction or not _suits_host(op, y, key, noise, steps):
+        return None
+    check_positive("noise", noise)
+    check_count("steps", steps, 0)
+    sweeps = Sweeps("phase_retrieval", options)
+    intensities = np.asarray(convert_data(y, op, Amplitude()))
+    patterns, loss_unit = _normalize(np.asarray(op.masks), intensities, real)
+    start = _find_start(patterns, generator(key, "the initial point"))
+    if start is None:
+        return None
+
+    data_norm = _norm(patterns.magnitudes)
+    least_gradient = max(_EXACT_GRADIENT, 8 * float(np.finfo(intensities.dtype).eps)) * data_norm
+    inverse_units = 1 / np.where(patterns.signal_units > 0, patterns.signal_units, np.inf)
+
+    def descend(state: _Descent, _: int) -> _Descent:
+        velocity = _MOMENTUM * state.velocity - _STEP_SIZE * state.gradient
+        return _evaluate(patterns, state.signal + velocity, velocity)
+
+    def has_settled(state: _Descent) -> bool:
+        # Of the noise in L masks, the fit takes about one part, and leaves L − 1 in the residuals.
+        statistical_error = state.residual_norm / math.sqrt(len(patterns.masks) - 1)
+        return _norm(state.gradient) <= max(_SETTLED_GRADIENT * statistical_error, least_gradient)
+
+    def measure(state: _Descent) -> dict[str, float]:
+        """Return the value and the gradient's norm of the problem `Recovery`, in the user's units."""
+        gradient_norm = loss_unit * _norm(inverse_units * state.gradient)
+        return {"value": loss_unit * state.residual_norm**2 / 2, "gradient_norm": gradient_norm}
+
+    first = _evaluate(patterns, start, patterns.zeros())
+    with map_points(lambda signal: patterns.signal_units * signal):
+        last = sweeps.run(first, descend, min(int(steps), _MAX_STEPS), has_settled, measure, lambda state: state.signal)
+
+    misfit = last.residual_norm / data_norm
+    is_stopped = sweeps.is_cut_short or sweeps.steps == steps
+    if not is_stopped and not (has_settled(last) and misfit <= max(noise, _MAX_NOISY_MISFIT)):
+        return None
+    solution = sweeps.solution(patterns.signal_units * last.signal, has_settled(last), intensities.dtype)
+    result = with_unmeasured(with_verdict(solution, misfit, _compare_with_mean(patterns, last.signal), noise), op)
+    if options.get("throw"):
+        result.raise_for_status()
+    return result
+
+
+def _suits_host(op: CodedDiffraction, *arguments: object) -> bool:
+    """Return whether the patterns are large, enough and concrete, and no checkpoint of the compiled method goes on."""
+    if math.prod(op.out_shape) < _MIN_MEASUREMENTS or len(op.masks) < _MIN_MASKS:
+        return False
+    is_concrete = not (is_transformed() or is_traced((op, arguments)))
+    return is_concrete and jax.default_backend() == "cpu" and not resumes_state_without("velocity")
+
+
+def _normalize(masks: np.ndarray, intensities: np.ndarray, real: bool) -> tuple[_Patterns, float]:
+    """Return the scaled patterns, and the factor from their loss to that of the problem `Recovery`."""
+    squared_exposures = np.zeros(masks.shape[1:])
+    for mask in masks:
+        squared_exposures += np.abs(mask).astype(np.float64) ** 2
+    inverse_exposures = np.zeros(masks.shape[1:], intensities.dtype)
+    np.divide(1, np.sqrt(squared_exposures), out=inverse_exposures, where=squared_exposures > 0)
+
+    mean_intensity = float(intensities.mean(dtype=np.float64))
+    magnitudes = np.sqrt(intensities)
+    magnitudes /= math.sqrt(mean_intensity)
+
+    # The operator's transform is √n times the unitary one.
+    unit = math.sqrt(mean_intensity / masks[0].size)
+    scaled_masks = np.multiply(masks, inverse_exposures, dtype=np.result_type(intensities.dtype, np.complex64))
+    patterns = _Patterns(scaled_masks, magnitudes, unit * inverse_exposures, real)
+    return patterns, unit**2 / float(squared_exposures.mean() or 1)
+
+
+def _find_start(patterns: _Patterns, random: np.random.Generator) -> Signal | None:
+    """Return the leading eigenvector of z ↦ A*(w ⊙ A z) at the signal's norm, or None if it does not stand out."""
+    from scipy.sparse.linalg import ArpackError, LinearOperator, eigsh  # here, because the import takes long
+
+    mask_count = len(patterns.masks)
+    weights = patterns.magnitudes**2
+    for pattern in weights:
+        pattern /= pattern.mean() or 1
+        pattern[...] = (pattern - 1) / (pattern + math.sqrt(mask_count) - 1)
+
+    # ARPACK sees the real and imaginary parts of a signal as one real vector.
+    template = patterns.zeros()
+
+    def as_signal(vector: np.ndarray) -> Signal:
+        return np.ascontiguousarray(vector.ravel(), weights.dtype).view(template.dtype).reshape(template.shape)
+
+    def apply_covariance(vector: np.ndarray) -> np.ndarray:
+        signal = as_signal(vector)
+
+        def apply_part(index: int) -> Signal:
+            waves = patterns.measure(index, signal)
+            waves *= weights[index]
+            return patterns.back_project(index, waves)
+
+        product = patterns.zeros()
+        for part in map_in_threads(apply_part, range(mask_count)):
+            product += part
+        return product.ravel().view(weights.dtype)
+
+    guess = random.standard_normal(template.ravel().view(weights.dtype).shape).astype(weights.dtype)
+    covariance = cast(Any, LinearOperator)((len(guess), len(guess)), matvec=apply_covariance, dtype=weights.dtype)
+    try:
+        _, vectors = cast(Any, eigsh)(
+            covariance, 1, which="LA", v0=guess, ncv=_LANCZOS_VECTORS, maxiter=_LANCZOS_RESTARTS, tol=_LANCZOS_TOLERANCE
+        )
+    except ArpackError:
+        return None
+    return _norm(patterns.magnitudes) * as_signal(vectors)
+
+
+def _evaluate(patterns: _Patterns, signal: Signal, velocity: Signal) -> _Descent:
+    """Compute the residuals |A z| − √y, and the gradient of half their squared norm."""
+
+    def evaluate_part(index: int) -> tuple[float, Signal]:
+        waves = patterns.measure(index, signal)
+        sizes = np.abs(waves)
+        residuals = sizes - patterns.magnitudes[index]
+
+        # A wave of the size 0 has no phase, and adds nothing to the gradient.
+        waves *= residuals / np.maximum(sizes, 1e-20, out=sizes)
+        return _norm(residuals) ** 2, patterns.back_project(index, waves)
+
+    squared_residual = 0.0
+    gradient = patterns.zeros()
+    for squares, part in map_in_threads(evaluate_part, range(len(patterns.masks))):
+        squared_residual += squares
+        gradient += part
+    return _Descent(signal, velocity, gradient, math.sqrt(squared_residual))
+
+
+def _norm(array: np.ndarray) -> float:
+    """Return the Euclidean norm. Unlike `np.linalg.norm` it sums pairwise, which keeps the digits of float32."""
+    parts = np.ascontiguousarray(array).view(np.finfo(array.dtype).dtype)
+    return math.sqrt(np.sum(parts * parts))
+
+
+def _compare_with_mean(patterns: _Patterns, signal: Signal) -> BesideMean:
+    """Compare the fit with the mean of the magnitudes, on an evenly spaced sample of them."""
+    stride = patterns.magnitudes.size // _JUDGED_MEASUREMENTS | 1
+    fitted = [np.abs(patterns.measure(index, signal).ravel()[::stride]) for index in range(len(patterns.masks))]
+    measured = patterns.magnitudes.reshape(len(fitted), -1)[:, ::stride].astype(np.float64)
+    return beside_mean(np.array(fitted) - measured, measured)

@@ -1,0 +1,99 @@
+"""Phase retrieval from coded diffraction patterns above the size from which it runs on the host."""
+
+import jax
+import numpy as np
+import pytest
+
+import fallline as fl
+from fallline.parts import _threads
+from fallline.recovery import Amplitude, CodedDiffraction, Recovery
+from fallline.recovery.phase import _large_diffraction
+
+
+@pytest.fixture(autouse=True)
+def small_threshold(monkeypatch):
+    monkeypatch.setattr(_large_diffraction, "_MIN_MEASUREMENTS", 1000)
+
+
+def patterns(shape=(24, 20), real=False, photons=None):
+    """Return a signal, masks of uneven magnitudes, and the intensities."""
+    random = np.random.default_rng(0)
+    signal = random.normal(size=shape) + (0 if real else 1j * random.normal(size=shape))
+    masks = random.choice([1, 1j, -1, -1j], (8, *shape)) * random.uniform(2, 5, (8, *shape))
+    y = np.abs(np.fft.fftn(masks.conj() * signal, axes=range(1, masks.ndim))) ** 2
+    if photons:
+        y = random.poisson(photons * y / y.mean()) * y.mean() / photons
+    return signal, np.complex64(masks), np.float32(y)
+
+
+def error_of(x, signal):
+    x = np.asarray(x)
+    return np.linalg.norm(x * np.exp(1j * np.angle(np.vdot(x, signal))) - signal) / np.linalg.norm(signal)
+
+
+@pytest.mark.parametrize("shape", [(500,), (24, 20)])
+@pytest.mark.parametrize("real", [False, True])
+@pytest.mark.parametrize("unit", [1, 1e-12, 1e12])
+def test_exact_patterns_give_the_signal(shape, real, unit):
+    signal, masks, y = patterns(shape, real)
+    result = fl.recovery.phase_retrieval(CodedDiffraction(masks), y * unit**2, real=real)
+    assert result.success and result.status.solver == "phase_retrieval"
+    assert result.x.dtype == (np.float32 if real else np.complex64)
+    assert error_of(result.x, unit * signal) < 1e-5
+
+
+@pytest.mark.slow
+def test_noisy_patterns_give_the_minimum_of_the_problem():
+    signal, masks, y = patterns(photons=100)
+    op = CodedDiffraction(masks)
+    result = fl.recovery.phase_retrieval(op, y)
+    converged = fl.recovery.phase_retrieval(op, y, "amplitude")
+    assert result.success and result.steps < converged.steps / 2
+    assert error_of(result.x, signal) == pytest.approx(error_of(converged.x, signal), rel=0.01)
+
+    problem = Recovery(op, y, None, Amplitude())
+    value, gradient = problem.value_and_gradient(result.x)
+    assert result.value == pytest.approx(float(value), rel=1e-3)
+    assert result.gradient_norm == pytest.approx(np.linalg.norm(gradient), rel=0.01)
+    assert result.misfit == pytest.approx(float(problem.misfit(result.x)), rel=1e-3)
+
+
+def test_a_pixel_behind_closed_masks_is_reported():
+    signal, masks, _ = patterns()
+    masks[:, 3, 4] = 0
+    y = np.float32(np.abs(np.fft.fft2(masks.conj() * signal)) ** 2)
+    with pytest.warns(UserWarning, match="no measurement sees them"):
+        result = fl.recovery.phase_retrieval(CodedDiffraction(masks), y)
+    assert result.undetermined["coordinates"].tolist() == [[3, 4]]
+    signal[3, 4] = 0
+    assert error_of(result.x, signal) < 1e-5
+
+
+def test_neither_threads_nor_a_checkpoint_change_the_answer(tmp_path, monkeypatch):
+    _, masks, y = patterns()
+    op = CodedDiffraction(masks)
+    unbroken = fl.recovery.phase_retrieval(op, y)
+    monkeypatch.setattr(_threads, "count_threads", lambda: 3)
+    assert not fl.recovery.phase_retrieval(op, y, steps=3, checkpoint=tmp_path).success
+    np.testing.assert_array_equal(fl.recovery.phase_retrieval(op, y, checkpoint=tmp_path).x, unbroken.x)
+
+
+@pytest.mark.slow
+def test_a_checkpoint_of_the_compiled_method_continues_with_it(tmp_path, monkeypatch):
+    _, masks, y = patterns()
+    op = CodedDiffraction(masks)
+    with monkeypatch.context() as patch:
+        patch.setattr(_large_diffraction, "_MIN_MEASUREMENTS", 10**9)
+        unbroken = fl.recovery.phase_retrieval(op, y)
+        fl.recovery.phase_retrieval(op, y, steps=3, checkpoint=tmp_path)
+    np.testing.assert_array_equal(fl.recovery.phase_retrieval(op, y, checkpoint=tmp_path).x, unbroken.x)
+
+
+@pytest.mark.slow
+def test_the_compiled_method_follows_a_failure_and_runs_inside_jit(monkeypatch):
+    signal, masks, y = patterns()
+    op = CodedDiffraction(masks)
+    assert error_of(jax.jit(lambda y: fl.recovery.phase_retrieval(op, y).x)(y), signal) < 1e-4
+    monkeypatch.setattr(_large_diffraction, "_MAX_STEPS", 2)
+    result = fl.recovery.phase_retrieval(op, y)
+    assert result.success and error_of(result.x, signal) < 1e-4
