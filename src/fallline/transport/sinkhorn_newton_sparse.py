@@ -28,7 +28,7 @@ is stored, and conjugate gradients have a Cholesky factor in float32 as precondi
 of points is the initial point, and L-BFGS continues from there (`groups`); with `warm_up`, `density` or `threshold` it
 is the paper's method, with at most the largest 64 entries of each row. The paper's term for the shift of x against y is
 not needed, since conjugate gradients ignore it. A large plan that a sample shows to need few of Sinkhorn's updates gets
-only these, with a stored kernel of up to 256 MB, and no Newton step.
+only these, with a stored kernel of up to 1 GB, and no Newton step.
 
 Use it for entropic plans and their derivatives. For the cost of transport alone, up to a few thousand points, an exact
 solver (`ot.emd2` of POT) is faster.
