@@ -7,7 +7,7 @@ import pytest
 from scipy.optimize import nnls
 
 import fallline as fl
-from fallline.bilevel.polyhedra import Affine, HalfSpace, Polyhedron
+from fallline.bilevel.polyhedra import Affine, HalfSpace, Polyhedron, project_from
 
 DRAW = np.random.default_rng(0)
 # 0 is inside
@@ -94,3 +94,18 @@ def test_bad_sets_are_refused(x64, make, message):
     with pytest.raises(fl.InputError) as refusal:
         make()
     assert str(refusal.value).startswith(message)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("equations", [False, True])
+@pytest.mark.parametrize("copies", [1, 2])
+def test_a_projection_from_the_active_rows_of_any_point_is_that_of_scipy(x64, equations, copies):
+    """Each point starts from its own rows, and from those of another point. Repeated rows make those dependent."""
+    given = {"equal": C, "equal_to": D} if equations else {}
+    sides = B + 2 if equations else B
+    polyhedron = Polyhedron(np.tile(A, (copies, 1)), np.tile(sides, copies), **given)
+    points = 4 * np.random.default_rng(1).standard_normal((20, 4))
+    expected = np.array([by_scipy(v, A, sides, **given) for v in points])
+    project = jax.jit(lambda v, previous: project_from(polyhedron, v, previous))
+    for previous in (expected, np.roll(expected, 1, axis=0)):
+        np.testing.assert_allclose([project(*pair) for pair in zip(points, previous, strict=True)], expected, atol=1e-9)

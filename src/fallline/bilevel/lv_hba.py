@@ -55,6 +55,7 @@ from ..core.results.calls import Calls, strong
 from ..core.running.stopping import StoppingRule
 from ..parts.tuning.tuned import Default, are_defaults, plain
 from .coupled import CoupledBilevel
+from .polyhedra import Polyhedron, project_from
 from .problem import Number, check_positive_or_infinite, descend, subtract
 from .tuning import in_its_unit
 
@@ -146,7 +147,7 @@ class LvHba(Solver):
         min_multiplier = jnp.where(jnp.asarray(problem.equal), -self.limit, 0)
         theta, multipliers = self._step_to_saddle_point(problem, state, min_multiplier)
         gradient = self._compute_penalized_gradient(problem, state, theta, multipliers)
-        point = descend(state.x, gradient, self.step_size, problem.both)
+        point = _project(problem, descend(state.x, gradient, self.step_size), previous=state.x)
         z_ascent = (multipliers - state.z) / self.multiplier_proximity
         z = jnp.clip(state.z + self.multiplier_step_size * z_ascent, min_multiplier, self.limit)
 
@@ -205,6 +206,13 @@ class LvHba(Solver):
         return jax.tree.map(lambda f, g, v: f / weight + g - v, f_gradient, g_gradient, (v_x, v_y))
 
 
+def _project(problem: CoupledBilevel, pair: PyTree, previous: PyTree) -> PyTree:
+    """Project a pair onto C. A polyhedron starts from the rows that were active at the `previous` pair."""
+    if type(problem.both) is Polyhedron:  # a subclass may have a projection of its own
+        return project_from(problem.both, pair, previous)
+    return problem.both(pair, 1.0)
+
+
 def _warn_of_limit(has_reached_limit: Array) -> None:
     """Warn from inside a run. Under `vmap` it is called for each element, whether that has reached the limit or not."""
     if has_reached_limit:
@@ -235,7 +243,8 @@ def lv_hba(
     - `tolerance`: the run ends where no variable moves faster than this in a step, relative to its step size. float32
       cannot show that: there it continues to the step limit.
 
-    A step takes 1 gradient of f, 3 of g and h, and a projection onto C. The state has `moved` and `multipliers`.
+    A step takes 1 gradient of f, 3 of g and h, and a projection onto C, which for a `Polyhedron` starts from the rows
+    that were active before. The state has `moved` and `multipliers`.
     With linear constraints and without step sizes, proximities, `limit` and `y_set`, `minimize` measures a unit for the
     pair from its curvature; `moved` and `tolerance` are then in that unit.
 

@@ -148,11 +148,41 @@ class Polyhedron(Linear):
         self.matrix, self.offset = _to_run_precision(rows, right_sides)
 
     def multipliers(self, v: PyTree) -> Float[Array, " m"]:
-        matrix = jnp.asarray(self.matrix)
-        gram = jnp.matmul(matrix, matrix.T, precision="highest")
-        excess = self.excess(v)
-        rounding = _ROUNDING * jnp.finfo(excess.dtype).eps * (trees.norm(v) + jnp.max(jnp.abs(self.offset)))
-        return find_multipliers(gram, excess, jnp.asarray(self.equal), rounding)
+        return _solve_dual(self, v, guess=None)
+
+
+def _solve_dual(polyhedron: Polyhedron, v: PyTree, guess: Bool[Array, " m"] | None) -> Float[Array, " m"]:
+    """Find the multipliers of the projection of v, with an optional `guess` of the active rows."""
+    matrix = jnp.asarray(polyhedron.matrix)
+    gram = jnp.matmul(matrix, matrix.T, precision="highest")
+    rounding = _measure_rounding(polyhedron, v)
+    return find_multipliers(gram, polyhedron.excess(v), jnp.asarray(polyhedron.equal), rounding, guess)
+
+
+def project_from(polyhedron: Polyhedron, v: PyTree, previous: PyTree) -> PyTree:
+    """Project v onto a polyhedron, starting from the rows that are active at its point `previous`.
+
+    In a projected gradient method these rows seldom change, so one linear system takes the place of one for each row.
+    Where they are linearly dependent the start fails, and the projection begins anew without them.
+    """
+    guess = polyhedron.excess(previous) >= -_measure_rounding(polyhedron, previous)
+    multipliers = _solve_dual(polyhedron, v, guess)
+    shift = jnp.matmul(multipliers, polyhedron.matrix, precision="highest")
+    point = trees.unflatten(trees.flatten(v) - shift, v)
+
+    # The point is the projection if it meets the optimality conditions: it is feasible, and only rows on whose boundary
+    # it lies have a multiplier, which is positive for an inequality. NaN meets none of them.
+    excess = polyhedron.excess(point)
+    rounding = _measure_rounding(polyhedron, point)
+    is_binding = (jnp.abs(excess) <= rounding) & ((multipliers >= -rounding) | polyhedron.equal)
+    is_slack = (multipliers == 0) & (excess <= rounding)
+    return jax.lax.cond(jnp.all(is_binding | is_slack), lambda: point, lambda: polyhedron.project(v))
+
+
+def _measure_rounding(polyhedron: Polyhedron, v: PyTree) -> Float[Array, ""]:
+    """Return the distance from a row's boundary that rounding errors can explain, for a point of the size of v."""
+    eps = jnp.finfo(jnp.result_type(polyhedron.matrix, trees.real_dtype(v))).eps
+    return _ROUNDING * eps * (trees.norm(v) + jnp.max(jnp.abs(polyhedron.offset)))
 
 
 class _ActiveSet(NamedTuple):
@@ -165,14 +195,19 @@ class _ActiveSet(NamedTuple):
 
 
 def find_multipliers(
-    gram: Float[Array, "m m"], excess: Float[Array, " m"], is_equation: Bool[Array, " m"], rounding: Array
+    gram: Float[Array, "m m"],
+    excess: Float[Array, " m"],
+    is_equation: Bool[Array, " m"],
+    rounding: Array,
+    guess: Bool[Array, " m"] | None = None,
 ) -> Float[Array, " m"]:
     """Find the λ with which v − Aᵀλ is the projection of v onto the polyhedron A v ≤ b; NaN if that is empty.
 
     `gram` is A Aᵀ, `excess` is A v − b, and `is_equation` marks the rows that are equations. Violations below
     `rounding` are ignored. With r the scaled excess, Lawson and Hanson's active-set method minimizes ‖[Aᵀ; rᵀ] λ' − [0;
     1]‖, where λ'_i ≥ 0 for the inequalities. This has the same active rows as the projection, and the extra row rᵀ
-    keeps its systems regular where many constraints meet in a corner.
+    keeps its systems regular where many constraints meet in a corner. It starts from the equations, and the rows in
+    `guess`, which must be linearly independent.
     """
     m = excess.size
     scale = jnp.maximum(jnp.max(jnp.abs(excess)), rounding)
@@ -192,7 +227,7 @@ def find_multipliers(
         # If a multiplier would turn negative, λ' goes only as far as it can, and that row leaves.
         is_blocking = state.is_active & ~is_equation & (target <= 0)
         is_blocked = jnp.any(is_blocking)
-        max_fractions = jnp.where(is_blocking, old / jnp.where(is_blocking, old - target, 1), 1)
+        max_fractions = jnp.where(is_blocking, old / jnp.where(old > target, old - target, 1), 1)
         fraction = jnp.min(max_fractions)
         new = jnp.where(is_blocked, old + fraction * (target - old), target)
         is_leaving = is_blocking & (max_fractions <= fraction)
@@ -207,7 +242,8 @@ def find_multipliers(
             jnp.where(is_leaving, 0, new), is_active, ~is_blocked & ~jnp.any(is_entering), state.changes + 1
         )
 
-    start = _ActiveSet(jnp.zeros_like(excess), is_equation, is_done=jnp.bool_(False), changes=jnp.int32(0))
+    first_rows = is_equation if guess is None else is_equation | guess
+    start = _ActiveSet(jnp.zeros_like(excess), first_rows, is_done=jnp.bool_(False), changes=jnp.int32(0))
     max_changes = _MAX_CHANGES_PER_ROW * (m + 1)
     final = jax.lax.while_loop(lambda state: ~state.is_done & (state.changes < max_changes), change_active_set, start)
 
