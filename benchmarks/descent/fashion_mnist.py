@@ -39,7 +39,7 @@ def by_rule(name, kind):
 def adaptive(step_size, *, factory=None, default=None, eta=0.5):
     """With a `factory`, that optimizer takes the place of AdaGradNorm."""
     if factory is None:
-        solver = fl.descent.adadagrad(step_size)
+        solver = fl.descent.adadagrad(step_size or 1.0)
     else:
         update = fl.optimizer(factory, learning_rate=step_size or default)
         solver = fl.descent.adadagrad(test=fl.descent.NormTest(eta), update=update)

@@ -69,7 +69,7 @@ CASES = {
     "all-reduce": case(aggregated(fd.Mean()), 0.1, 3),
     "DoubleSqueeze": case(fd.double_squeeze, None, 3),
     "top-k": case(fd.topk_sparsified, None, 3),
-    "Mem-SGD": case(lambda step_size: fd.mem_sgd(step_size=step_size / 8), 0.1),  # it adds the workers' steps
+    "Mem-SGD": case(lambda step_size: fd.mem_sgd(step_size=step_size / 8, shift=1), 0.1),  # it adds the workers' steps
     "majority vote": (*case(fd.sign_sgd_majority_vote, 0.001, 2), 1 / 3),
     "CO2": (co2, 0.1, RUNS, 2),
     "lossy links": case(fd.unreliable_network, None, 2),

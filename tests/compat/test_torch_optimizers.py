@@ -194,6 +194,17 @@ def test_psgd_beats_the_best_of_three_rates_of_adamw_on_a_character_transformer(
     assert held_out_loss(ft.PSGD, 3e-2) < min(held_out_loss(torch.optim.AdamW, lr) for lr in (3e-3, 1e-2, 3e-2))
 
 
+@pytest.mark.parametrize(("rate", "fraction"), [(1e-3, 1e-4), (0.1, 0.1)])
+def test_the_damping_of_m_fac_follows_the_rate_after_the_warm_up(rate, fraction):
+    """The first step is η m g / (m λ + |g|²), here with |g|² = 10,000 and a hundredth of the rate."""
+    weight = nn.Parameter(torch.zeros(10_000, dtype=torch.float64))
+    optimizer = ft.MFAC([weight], rate, m=4)
+    torch.optim.lr_scheduler.LinearLR(optimizer, start_factor=0.01)
+    weight.grad = torch.ones_like(weight)
+    optimizer.step()
+    np.testing.assert_allclose(weight.detach(), -0.01 * rate * 4 / (4 * fraction * 10_000 + 10_000), rtol=1e-10)
+
+
 def test_m_fac_survives_a_gram_matrix_that_rounding_makes_indefinite():
     weight = nn.Parameter(torch.zeros(50))
     draw = torch.Generator().manual_seed(0)

@@ -567,3 +567,41 @@ def test_the_norm_test_of_a_dense_network_needs_only_factors():
     np.testing.assert_allclose(value, problem.losses(x, rows[:5]).mean(), rtol=1e-5)
     np.testing.assert_allclose(found.mean[0], each[0].mean(axis=0), atol=1e-5)
     np.testing.assert_allclose(found.variance(), sum(a.var(axis=0, ddof=1).sum() for a in each), rtol=1e-4)
+
+
+def wide_regression():
+    """Twelve rows of 1,000 columns, so that the defaults are those for a network."""
+    draw = np.random.default_rng(0)
+    rows = draw.normal(size=(12, 1000)) / 30
+    targets = draw.normal(size=12)
+    return fl.FiniteSum(lambda w, batch: (batch[0] @ w - batch[1]) ** 2 / 2, (rows, targets), batch_size=4)
+
+
+@pytest.mark.slow
+def test_a_network_gets_adagrad_by_coordinates_with_momentum(x64):
+    sum_of = wide_regression()
+    rows, targets = map(np.asarray, sum_of.data)
+    w, squares, average = np.zeros((3, 1000))
+    for _ in range(5):
+        g = rows.T @ (rows @ w - targets) / 12
+        squares = squares + g**2
+        average = 0.9 * average + 0.1 * g / (np.sqrt(squares) + 1e-10)
+        w = w - 0.1 * average
+    found = fl.minimize(sum_of, np.zeros(1000), adadagrad(replace=False), steps=5, stop=None, key=0)
+    np.testing.assert_allclose(found.x, w, rtol=1e-9)
+
+
+@pytest.mark.slow
+def test_a_network_gets_a_looser_test_unless_one_is_given(x64):
+    """The norm test asks for V / (η² |g|²) examples, so η = 2 asks for a sixteenth of what η = 0.5 does."""
+    solvers = adadagrad(batch_size=4), adadagrad(batch_size=4, test=NormTest(0.5))
+    loose, strict = (fl.minimize(wide_regression(), np.zeros(1000), s, steps=1, stop=None, key=0) for s in solvers)
+    assert float(strict.state.candidate) == pytest.approx(16 * float(loose.state.candidate))
+
+
+@pytest.mark.slow
+def test_a_stored_run_of_a_network_keeps_adagrad_norm(x64, tmp_path):
+    """With `step_size=1.0` a run is what the releases up to 0.5.0 made of the defaults."""
+    run = functools.partial(fl.minimize, wide_regression(), np.zeros(1000), stop=None, key=0)
+    run(adadagrad(1.0), steps=3, checkpoint=tmp_path)
+    np.testing.assert_array_equal(run(adadagrad(), steps=6, checkpoint=tmp_path).x, run(adadagrad(1.0), steps=6).x)

@@ -90,6 +90,25 @@ def test_the_damping_is_a_tenth_of_the_first_gradient_that_is_not_zero(unit, x32
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("rate", "fraction"), [(1e-4, 1e-4), (1e-3, 1e-4), (2e-3, 8e-4), (0.05, 0.1), (optax.constant_schedule(1e-3), 0.1)]
+)
+def test_the_damping_of_a_network_follows_the_learning_rate(rate, fraction, x64):
+    """The first step is η m g / (m λ + |g|²), here with |g|² = 10,000. A traced rate gives the same."""
+    g = jnp.ones(10_000)
+
+    def first_step(rate):
+        update = m_fac(rate, 4)
+        return update.update(g, update.init(g))[0]
+
+    eta = rate(0) if callable(rate) else rate
+    expected = -eta * 4 / (4 * fraction * 10_000 + 10_000)
+    np.testing.assert_allclose(first_step(rate), expected, rtol=1e-10)
+    if not callable(rate):
+        np.testing.assert_allclose(jax.jit(first_step)(rate), expected, rtol=1e-10)
+
+
+@pytest.mark.slow
 def test_leaves_are_one_vector_and_keep_their_dtype(x32):
     draw = np.random.default_rng(1)
     flat = draw.normal(size=(5, 10)).astype(np.float32)

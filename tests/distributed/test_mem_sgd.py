@@ -197,6 +197,30 @@ def test_a_step_size_in_place_of_the_theorys(x64):
 
 
 @pytest.mark.slow
+def test_a_constant_step_gives_the_last_iterate_unless_a_shift_asks_for_the_average(x64):
+    """On one example and with all coordinates, the iterates are those of gradient descent."""
+    shards = Sharded(ridge, (FEATURES[:1, :1], TARGETS[:1, :1]))
+    a = FEATURES[0, 0]
+    xs = [START]
+    for _ in range(STEPS):
+        xs.append(xs[-1] - 0.1 * (a * (a @ xs[-1] - TARGETS[0, 0]) + CONVEXITY * xs[-1]))
+    last = fl.minimize(shards, START, mem_sgd(TopK(D), 0.1), steps=STEPS, stop=None)
+    average = fl.minimize(shards, START, mem_sgd(TopK(D), 0.1, shift=SHIFT), steps=STEPS, stop=None)
+    np.testing.assert_allclose(last.x, xs[-1], rtol=1e-12)
+    np.testing.assert_allclose(average.x, averaged(np.array(xs)), rtol=1e-12)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shift", [1.0, None])
+def test_a_stored_run_keeps_its_kind_of_result(x64, shift, tmp_path):
+    """With `shift=1` a run is what the releases up to 0.5.0 made of a constant step."""
+    began = mem_sgd(TopK(2), 0.1, shift=shift)
+    fl.minimize(problem(1), START, began, steps=5, stop=None, key=0, checkpoint=tmp_path)
+    resumed = fl.minimize(problem(1), START, mem_sgd(TopK(2), 0.1), steps=STEPS, stop=None, key=0, checkpoint=tmp_path)
+    np.testing.assert_array_equal(resumed.x, run(began).x)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("codec", "shift", "least"),
     [(TopK(1), 5.9, 6), (TopK(2), 2.9, 3), (RandomK(0.5), 11.0, 12), (RandomK(density=0.5), 1.0, 2)],

@@ -40,7 +40,8 @@ def test_three_heads_and_both_alignments(warm_start, x64):
         body, head = ((2 * first + second) / 3 for first, second in zip(*local, strict=True))
     units = head[:-1] / np.linalg.norm(head[:-1], axis=0)
     personal = body, units * np.linalg.norm(own[1][:-1], axis=0) + own[1][:-1], head[-1] + own[1][-1] - [0, 0, 30]
-    for found, expected in zip((*fit.common, *fit.model(1)), (body, 1.7 * units, head[-1], *personal), strict=True):
+    common = body, 1.7 * units, np.zeros(3) if warm_start else head[-1]
+    for found, expected in zip((*fit.common, *fit.model(1)), (*common, *personal), strict=True):
         assert_allclose(found, expected, atol=1e-12)
     assert_allclose(fit.x[2][0], head[-1] + own[0][-1], atol=1e-12)
     assert fit.losses[1] == pytest.approx(float(np.mean(loss(personal, clients[1]))))
@@ -64,3 +65,8 @@ def test_the_heads_learn_faster_by_default_but_not_in_a_released_run():
     assert fed_loge().head_rate == 0.5
     assert fed_loge().as_released().head_rate == fed_loge(norm=0.5).head_rate == 0.1
     assert fed_loge(head_rate=0.5).as_released().head_rate == 0.5
+
+
+def test_the_common_head_keeps_its_bias_with_a_given_norm_and_in_a_released_run():
+    assert not fed_loge().keeps_bias
+    assert fed_loge(aligned_norm=1.7).keeps_bias and fed_loge().as_released().keeps_bias

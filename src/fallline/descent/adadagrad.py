@@ -27,7 +27,9 @@ the theorem's constants not verified.
 
 Departures: none from the formulas. The authors' code adds the tests up over parameter tensors, and keeps an accumulator
 for each row in place of the scalar s; here both are of the whole vector, as in the paper. ε = 1e-10 is PyTorch's.
-`optax.adagrad` has ε inside the root and keeps s in the parameters' dtype, hence `adagrad`.
+`optax.adagrad` has ε inside the root and keeps s in the parameters' dtype, hence `adagrad`. The defaults for a network
+are ours: AdaGrad whose steps are averaged with a momentum of 0.9, and η = 2. The authors' η of 0.1 to 0.5 is for 100 to
+200 passes over the data.
 
 The gradient is accumulated over ⌈b/m⌉ micro-batches, where m is the problem's `batch_size`. So another b needs no new
 compilation, and a step processes ⌈b/m⌉ · m examples. `calls.minibatch` counts micro-batches. Each step passes over them
@@ -44,6 +46,7 @@ noise, and the tests are satisfied too easily.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 from collections.abc import Generator
 from typing import ClassVar, NamedTuple
 
@@ -64,13 +67,14 @@ from ..parts._ignored import differs, warn_ignored
 from ..parts._number_types import Count
 from ..parts._transformations import is_transformation, make_transformation
 from ..parts.control import in_place
-from ..parts.tuning.tuned import Default, are_defaults
+from ..parts.tuning.tuned import Default, Tuned, Tuning, are_defaults
 from ..parts.tuning.variables import Suits, in_suitable_variables
 from ._leaves import wide_dtype
 from .batch_size import (
     MIN_BATCH_SIZE,
     BatchSizeTest,
     Moments,
+    NormTest,
     Statistics,
     add_samples,
     by_samples,
@@ -92,6 +96,13 @@ _DEFAULT_BATCH_SIZE = 32  # examples in the first batch, if there are so many
 _DEFAULT_STEP_SIZE = Default(1.0)
 _DEFAULT_ACCUMULATOR = Default(1e-2)
 _SUITED_PROBLEM = Suits(distance=1.0)
+
+# The defaults for a network. With one scalar for all its layers and η = 0.5, the batch soon has all examples, and tens
+# of passes give a few dozen steps.
+_MIN_NETWORK_SIZE = 1000  # parameters; fewer may have to move farther than AdaGrad's steps of at most 0.1 take them
+_NETWORK_STEP_SIZE = 0.1
+_NETWORK_MOMENTUM = 0.9
+_NETWORK_ETA = 2.0
 
 
 class AdaGradState(NamedTuple):
@@ -200,6 +211,7 @@ class AdAdaGrad(Solver):
     max_batch_size: Count | None
     test_interval: Count
     replace: bool = eqx.field(static=True)
+    has_default_test: bool = eqx.field(static=True, default=False)
 
     def check(self, problem: EmpiricalRisk, x: PyTree) -> None:  # type: ignore[override]
         """Check that the batch sizes fit the data, and that the optimizer and the batch-size test can be traced.
@@ -222,10 +234,15 @@ class AdAdaGrad(Solver):
             _check_forward_derivatives(problem, x)
 
     def tuned(self, problem: Problem, x: PyTree) -> Solver:
-        """Change the variables to suit the default step size and accumulator, unless the user has set either."""
+        """Choose the defaults for a network, or change the variables of a small problem to suit the others.
+
+        Neither happens if the user has set the step size, the accumulator or the update.
+        """
         numbers = self.update.numbers
         if not are_defaults(numbers.get("learning_rate"), numbers.get("initial_accumulator")):
             return self
+        if trees.flat_size(x) >= _MIN_NETWORK_SIZE:
+            return Tuned(self, _NetworkDefaults(Calls()))
         return in_suitable_variables(_SUITED_PROBLEM, self, problem, x)
 
     def init(self, problem: EmpiricalRisk, x: PyTree, *, key: Array | None) -> AdAdaGradState:  # type: ignore[override]
@@ -377,6 +394,20 @@ class AdAdaGrad(Solver):
         return new_x
 
 
+class _NetworkDefaults(Tuning):
+    """Replaces the default update and test by those for a network. A stored run without this tuning keeps its own."""
+
+    def solver(self, solver: Solver) -> Solver:
+        assert isinstance(solver, AdAdaGrad)
+        test = NormTest(_NETWORK_ETA) if solver.has_default_test else solver.test
+        return dataclasses.replace(solver, update=optimizer(_averaged_adagrad), test=test)
+
+
+def _averaged_adagrad() -> optax.GradientTransformation:
+    """Build AdaGrad with a moving average of its steps, which starts at 0 and so also warms them up."""
+    return optax.chain(adagrad(_NETWORK_STEP_SIZE), optax.ema(_NETWORK_MOMENTUM, debias=False))
+
+
 def _draw_permutation(key: Array, n: int) -> Int[Array, " n"]:
     return jax.random.permutation(jax.random.fold_in(key, _PERMUTATION_STREAM), n).astype(jnp.int32)
 
@@ -444,7 +475,7 @@ def adadagrad(
     update: Optimizer | optax.GradientTransformation | None = None,
     initial_accumulator: float = _DEFAULT_ACCUMULATOR,
 ) -> AdAdaGrad:
-    """AdAdaGradNorm (Lau, Liu and Kolar 2024), or any optimizer with adaptive batches; needs a PRNG `key`.
+    """AdAdaGrad(Norm) (Lau, Liu and Kolar 2024), or any optimizer with adaptive batches; needs a PRNG `key`.
 
     The problem is a `FiniteSum` with `batch_size=m`, the number of examples in a micro-batch.
 
@@ -461,7 +492,8 @@ def adadagrad(
     - `initial_accumulator`: s₀ of AdaGradNorm.
 
     Without `step_size`, `update` and `initial_accumulator`, `minimize` changes the variables of a small problem so
-    that the defaults suit it.
+    that the defaults suit it. From 1,000 parameters on it takes AdaGrad by coordinates instead, with the rate 0.1 and
+    a momentum of 0.9, and the default test has η = 2. For AdaGradNorm there, pass `step_size=1.0`.
 
     The state has `batch_size`, `samples` and `candidate`, which can be recorded. The default interval between records
     is n/m steps. With growing batches a run may take fewer steps than that, so set `every`.
@@ -487,6 +519,7 @@ def adadagrad(
     ```
     """
     check_flag("replace", replace)
+    has_default_test = test is None
     test = resolve_test(test)
     check_sizes(MIN_BATCH_SIZE if batch_size is None else batch_size, max_batch_size, test_interval)
 
@@ -506,6 +539,7 @@ def adadagrad(
         max_batch_size=max_batch_size,
         test_interval=test_interval,
         replace=bool(replace),
+        has_default_test=has_default_test,
     )
 
 

@@ -24,10 +24,11 @@ both give the same u, but with λ = 1e-5 the recursion loses 20% and more of it 
 raised where M has no Cholesky factor (`damped_cholesky`). In the sparse mode all d variables are stored.
 
 F is divided by m even while some rows are still zero. So the first u is m g/(mλ + |g|²), with a length of up to m/|g|;
-learning rate and λ must be tuned together. The default λ is a tenth of the first gradient's square, which is safe on
-small problems without noise. The official code's 1e-5 is for minibatches of large networks, and diverges on small
-problems; on small networks λ = 1e-3 with η = 1e-2 worked well. If the loss is multiplied by c, the steps are divided
-by c, so η depends on the units of the loss.
+learning rate and λ must be tuned together. From 10,000 parameters on, the default λ is 1e-4 of the first gradient's
+square for η up to 1e-3, near the official code's 1e-5 for minibatches of large networks. That diverges at larger rates
+and on small problems. So it rises to a tenth of that square at η = 1e-2, and is a tenth for fewer parameters or a
+schedule; then F hardly acts. On small networks λ = 1e-3 with η = 1e-2 worked well. If the loss is multiplied by c, the
+steps are divided by c, so η depends on the units of the loss.
 
 Use it where a few hundred gradients fit into memory and curvature matters. On two cores the Cholesky factor takes 0.1
 ms for m = 128, 0.4 for 256, 2 for 512 and 10 for 1024. Below about 10⁴ parameters (10⁵ for m = 1024) that is more than
@@ -42,6 +43,7 @@ import math
 from typing import NamedTuple
 
 import jax.numpy as jnp
+import numpy as np
 import optax
 from jaxtyping import Array, Bool, Float, PyTree
 
@@ -55,6 +57,7 @@ from ..core.errors import (
     check_nonnegative,
     check_positive,
     check_rate,
+    is_traced,
 )
 from ..parts._number_types import Scalar
 from ..parts._transformations import make_transformation, may_be_positive
@@ -68,8 +71,13 @@ __all__ = ["m_fac", "scale_by_m_fac"]
 _DEFAULT_LEARNING_RATE = Default(1e-3)
 _SUITED_PROBLEM = Suits(distance=1.0, curvature=0.05)  # η/λ is then a fifth of Newton's step
 _MAX_DEFAULT_WINDOW = 1024  # the paper's window
-RELATIVE_DAMPING = 0.1  # the default λ, relative to the squared norm of the first gradient
 _MAX_DEFAULT_WINDOW_BYTES = 2**30  # the default must fit beside the model on an ordinary machine
+
+# The default λ, relative to the squared norm of the first gradient. The small one lets F act, and suits the official
+# learning rate. At ten times that rate it ruined a pretrained BERT, as did 2.5e-3.
+_SAFE_DAMPING = 0.1
+_SMALL_DAMPING = 1e-4
+_MIN_NETWORK_SIZE = 10_000  # smaller problems often have exact gradients, with which the small λ diverges
 
 
 class MFacState(NamedTuple):
@@ -103,6 +111,13 @@ def scale_by_m_fac(
     **Raises:** `InputError` for values out of range; in `init`, for parameters that are not real, fewer than `m`, or so
     many that the window does not fit in memory; in `update`, for a gradient of another size.
     """
+    return _make_scaling(m, lam, momentum, sparse, learning_rate=None)
+
+
+def _make_scaling(
+    m: int | None, lam: float | None, momentum: float, sparse: bool, learning_rate: Scalar | None
+) -> optax.GradientTransformation:
+    """Build `scale_by_m_fac`, with a default λ that suits the constant `learning_rate` after it, if that is known."""
     if m is not None:
         check_count("m", m, 1)
     if lam is not None:
@@ -126,7 +141,7 @@ def scale_by_m_fac(
     def update(updates: PyTree, state: MFacState, params: PyTree | None = None) -> tuple[PyTree, MFacState]:
         """Replace the window's oldest gradient by the new one g, compute F⁻¹ g, and average it with momentum."""
         del params
-        state = _record_gradient(state, updates)
+        state = _record_gradient(state, updates, learning_rate)
         direction = inverse_of_newest(state.window, _choose_damping(state, lam))
         if averaged:
             assert state.average is not None
@@ -151,8 +166,9 @@ def m_fac(
 
     **Arguments:** `m`, `lam`, `momentum` and `sparse` as for `scale_by_m_fac`; `learning_rate` η, a number or a
     schedule; `weight_decay` adds that multiple of the parameters to the gradient before it enters the window, as the
-    official code does. Without `learning_rate`, `lam`, `weight_decay` and `sparse`, `minimize` changes the variables
-    of a small problem so that the defaults suit it.
+    official code does. From 10,000 parameters on, the default `lam` falls with a constant η, from a tenth of the first
+    gradient's squared norm at η = 1e-2 to 1e-4 of it at η = 1e-3. Without `learning_rate`, `lam`, `weight_decay` and
+    `sparse`, `minimize` changes the variables of a small problem so that the defaults suit it.
 
     **Returns:** an Optax transformation.
 
@@ -177,7 +193,7 @@ def m_fac(
     has_weight_decay = may_be_positive(weight_decay)
     transformation = optax.chain(
         optax.add_decayed_weights(weight_decay) if has_weight_decay else optax.identity(),
-        scale_by_m_fac(m, lam, momentum, sparse=sparse),
+        _make_scaling(m, lam, momentum, sparse, None if callable(learning_rate) else plain(learning_rate)),
         optax.scale_by_learning_rate(plain(learning_rate)),
     )
 
@@ -200,7 +216,19 @@ def window_size(m: int | None, d: int, width: int) -> int:
     return int(m)
 
 
-def _record_gradient(state: MFacState, gradient: PyTree) -> MFacState:
+def relative_damping(learning_rate: Scalar | None, d: int) -> Scalar:
+    """Choose the default λ over the first gradient's squared norm, for d parameters and a rate that may be unknown."""
+    if learning_rate is None or d < _MIN_NETWORK_SIZE:
+        return _SAFE_DAMPING
+
+    # With the cube, ten times the default rate leads from the small damping to the safe one.
+    damping = _SMALL_DAMPING * (learning_rate / _DEFAULT_LEARNING_RATE) ** 3
+    if is_traced(damping):
+        return jnp.clip(damping, _SMALL_DAMPING, _SAFE_DAMPING)
+    return float(np.clip(damping, _SMALL_DAMPING, _SAFE_DAMPING))
+
+
+def _record_gradient(state: MFacState, gradient: PyTree, learning_rate: Scalar | None) -> MFacState:
     """Return the state with a gradient written over the oldest one in the window.
 
     Coordinates outside the mask `state.alive` are set to 0 first.
@@ -220,9 +248,9 @@ def _record_gradient(state: MFacState, gradient: PyTree) -> MFacState:
     # in proportion to its squared norm.
     damping = state.lam
     if damping is not None:
-        damping = jnp.where(
-            damping > 0, damping, RELATIVE_DAMPING * jnp.vdot(flat_gradient, flat_gradient, precision="highest")
-        )
+        squared_norm = jnp.vdot(flat_gradient, flat_gradient, precision="highest")
+        fraction = jnp.asarray(relative_damping(learning_rate, parameter_count), damping.dtype)
+        damping = jnp.where(damping > 0, damping, fraction * squared_norm)
     return state._replace(window=window, lam=damping)
 
 

@@ -22,16 +22,17 @@ E‖m_t‖² = O(η_t² (d/k)² G²). For any codec x_t − Σ_w m_w = x_0 − �
 
 Departures: an index has 32 bits on the wire, not ⌈log₂ d⌉. Examples are drawn with replacement, as in the theorem; the
 authors' code shuffles them. The parallel method runs in rounds, with delays of whole rounds. `step_size` is for
-objectives whose strong convexity is not known.
+objectives whose strong convexity is not known. With a constant one the result is the last iterate, since the average
+lags behind a run that is still descending, as that of a network usually is.
 
 Use it for strongly convex finite sums where communication is expensive. `RandomK(k)` with k < 1 is the paper's
 ultra-sparsification: one coordinate every 1/k rounds. If the shift is much smaller than d/k, the memory still has large
-early steps when the current steps are small, which gives a warning. If it is much larger, the first steps are tiny. If
-you do not need the average, build the `Round` yourself as in `mem_sgd`.
+early steps when the current steps are small, which gives a warning. If it is much larger, the first steps are tiny.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from typing import Unpack
 
@@ -39,12 +40,14 @@ import equinox as eqx
 import optax
 from jaxtyping import Array, Float, Int, PyTree
 
+from ..core.algorithms.solver import Solver
 from ..core.arrays import trees
 from ..core.errors import InputError, check_positive, is_traced, warn
 from ..core.objectives.problem import Problem
 from ..parts._ignored import differs, warn_ignored
 from ..parts._number_types import Scalar
-from ..parts.averaging import Averaged
+from ..parts.averaging import Averaged, AveragedState
+from ..parts.released_runs import resumed_solver_name
 from ._schedules import Schedule
 from .aggregators import Total
 from .codecs import Codec, Plain, RandomK, TopK
@@ -114,6 +117,26 @@ class MemSGD(Averaged):
             )
 
 
+class _UnaveragedMemSGD(MemSGD):
+    """Mem-SGD whose point is the last iterate. Its state has the same fields as that of the averaged method."""
+
+    @property
+    def name(self) -> str:
+        return self.solver.name
+
+    def as_released(self) -> Solver:
+        return MemSGD(self.solver, self.power, self.shift)
+
+    def tuned(self, problem: Problem, x: PyTree) -> Solver:
+        """Continue the average of a stored run that has one, as all runs up to release 0.5.0 do."""
+        averaged = self.as_released()
+        return averaged if resumed_solver_name() == averaged.name else self
+
+    def step(self, problem: Problem, state: AveragedState, *, key: Array | None) -> AveragedState:
+        stepped = super().step(problem, state, key=key)
+        return dataclasses.replace(stepped, x=stepped.inner.x)
+
+
 def mem_sgd(
     codec: Codec | None = None,
     step_size: float | Schedule | None = None,
@@ -131,12 +154,13 @@ def mem_sgd(
     - `step_size`: η_t, a number or a schedule `round -> number`, instead of the theory's, which needs λ, a and γ.
     - `strong_convexity`: λ, of the objective: the weight of its ℓ2 penalty (λ/2)‖x‖².
     - `shift`: a; the theory has (α + 2) d/k with α > 4; the authors' experiments d (dense data) and 10 d/k (sparse).
-      With a `step_size` it is used only for the average, by default 1.
+      With a `step_size` it is used only for the average, by default 1; a constant step is averaged only if it is given.
     - `gamma`: γ; the theory has 8.
     - `options`: `reads`, attack, channel, blocks, as for `Round`.
 
-    **Returns:** an `Averaged` solver: `x` is the average, `state.inner.x` the last iterate, `state.inner` the state of
-    the round. A run warns if the shift is below d/(kW) for W workers.
+    **Returns:** an `Averaged` solver: `x` is the average, or the last iterate for a constant `step_size` without a
+    `shift`. `state.inner` is the state of the round, and `state.inner.x` always the last iterate. A run warns if the
+    shift is below d/(kW) for W workers.
 
     **Raises:** `InputError` for numbers out of range, a codec without compression, and as `Round` does.
 
@@ -181,5 +205,7 @@ def mem_sgd(
         label="Mem-SGD",
         **options,
     )
-    # The result is the average of the iterates with the weights (t + shift)².
-    return MemSGD(sparse_round, power=2.0, shift=1.0 if shift is None else shift)
+
+    # The average of the iterates has the weights (t + shift)². With a constant step only a `shift` asks for it.
+    make_solver = MemSGD if callable(step_size) or shift is not None else _UnaveragedMemSGD
+    return make_solver(sparse_round, power=2.0, shift=1.0 if shift is None else shift)

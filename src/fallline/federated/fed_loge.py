@@ -5,7 +5,7 @@ The model's last dense layer is its head, and all before it the features h(θ). 
 
     local step:   θ descends on the loss with ψ_s;   ψ and φ_i descend on their own losses, with θ held fixed
     server:       averages θ and ψ; φ_i stays with its client
-    at the end:   common weights of class c:   γ_g ψ_c/‖ψ_c‖
+    at the end:   common weights of class c:   γ_g ψ_c/‖ψ_c‖,   without a bias
                   those of client i:           ‖φ_ic‖ ψ_c/‖ψ_c‖ + φ_ic,   without the classes that it has never seen
 
 | paper      | here                    |
@@ -24,7 +24,8 @@ Departures: γ is 1 and the heads learn at half of the rate; with the paper's 0.
 not normalized grow until the heads diverge. A class that a client has never seen loses 30 in its bias, not infinity, so
 that losses stay finite. Every class keeps at least two weights in ψ_s. With `warm_start`, ψ begins as ψ_s, which the
 features are trained to fit, and φ_i as the ψ of the client's first round. From random weights these slow heads need
-thousands of steps to catch up with the features.
+thousands of steps to catch up with the features. The authors' alignment keeps the bias of ψ, which still favors the
+frequent classes; by default it is dropped.
 
 Use it where some classes are rare everywhere and each client meets its own mixture of them. The loss must be the
 cross-entropy of the head's outputs. For the common model alone, it did no better than FedAvg in our trials.
@@ -64,6 +65,7 @@ _UNSEEN_PENALTY = 30.0  # subtracted from the bias of an unseen class: its proba
 _REFINEMENT_RATE = 1e-4  # of Adam on the sparse classifier
 _MAX_COSINE = 1 - 1e-5  # at ±1 the derivative of the arc cosine is infinite
 _NORM = Default(1.0)
+_ALIGNED_NORM = Default(1.7)
 _HEAD_RATE = 0.5  # slower heads lag behind the features; on digits 1 is no better
 _CAUTIOUS_HEAD_RATE = 0.1  # where heads begin at random or a small γ makes the features large; and up to release 0.3.0
 
@@ -90,11 +92,12 @@ class FedLoGe(FedAvg):
     head_rate: Scalar
     sparsity: float = eqx.field(static=True)
     warm_start: bool = eqx.field(static=True, default=True)
+    keeps_bias: bool = eqx.field(static=True, default=True)  # of the common head, when it is aligned
     released_rate: ArrayLike | None = None  # the `head_rate` that release 0.3.0 gave to the same call
 
     def as_released(self) -> Method:
         rate = self.head_rate if self.released_rate is None else self.released_rate
-        return dataclasses.replace(self, head_rate=rate, released_rate=None)
+        return dataclasses.replace(self, head_rate=rate, keeps_bias=True, released_rate=None)
 
     def server_memory(self, problem: Sharded, x: PyTree, key: Array) -> Heads:
         head = _find_head(problem, x).matrix(x)
@@ -145,10 +148,12 @@ class FedLoGe(FedAvg):
 
     def finish(self, network: Network, x: PyTree, server: PyTree, key: Array) -> tuple[PyTree, PyTree]:
         """Give all classes of the common head the same norm, and remember the head as it was trained."""
-        head = _find_head(network.problem, x)
-        return head.replaced(x, _with_column_norms(head.matrix(x), self.aligned_norm)), Heads(
-            server.fixed, head.matrix(x)
-        )
+        layer = _find_head(network.problem, x)
+        trained = layer.matrix(x)
+        aligned = _with_column_norms(trained, self.aligned_norm)
+        if not self.keeps_bias:
+            aligned = arrays.namespace(aligned).vstack([aligned[:-1], arrays.zeros_like(aligned[-1])])
+        return layer.replaced(x, aligned), Heads(server.fixed, trained)
 
     def personal(self, client: Client, memory: PyTree, x: PyTree, server: PyTree) -> PyTree:
         """Build a client's own classifier: the model x with a personal head in place of its last layer.
@@ -255,7 +260,7 @@ def fed_loge(
     *,
     sparsity: float = 0.6,
     norm: float = _NORM,
-    aligned_norm: float = 1.7,
+    aligned_norm: float = _ALIGNED_NORM,
     head_rate: float | None = None,
     warm_start: bool = True,
     **options: Unpack[LocalOptions],
@@ -264,7 +269,8 @@ def fed_loge(
 
     **Arguments:**
     - `sparsity`, `norm`: β and γ of the fixed head. With a larger γ, such as 2, the features learn faster.
-    - `aligned_norm`: γ_g, the norm of each class in the common head at the end.
+    - `aligned_norm`: γ_g, the norm of each class in the common head at the end. By default it is 1.7, and that head
+      loses its bias. With a norm of your own or without `warm_start` it keeps the bias, as the authors' does.
     - `head_rate`: a factor on the gradients of the two heads that learn. By default 0.5, but 0.1 with a `norm` of
       your own or without `warm_start`. Take γ²/10 for γ < 1.
     - `warm_start`: whether these heads begin from the fixed one. False is the paper's: they begin from that of `x0`.
@@ -314,5 +320,6 @@ def fed_loge(
         head_rate=1.0 * head_rate,
         sparsity=float(sparsity),
         warm_start=bool(warm_start),
+        keeps_bias=not (warm_start and are_defaults(aligned_norm)),
         released_rate=1.0 * released_rate,
     )

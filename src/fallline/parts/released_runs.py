@@ -38,6 +38,14 @@ def resumes_release() -> bool:
         return began_in_release(job.options.get("checkpoint"))
 
 
+def resumed_solver_name() -> str | None:
+    """Read the name of the solver that wrote the checkpoint of the current call. Return None for a new run."""
+    with current_job() as job:
+        checkpoint = job.options.get("checkpoint")
+    saved = None if checkpoint is None else Checkpoint.of(checkpoint).load()
+    return None if saved is None else saved.about.get("settings", {}).get(".name")
+
+
 def first_format(checkpoint: Checkpoint | str | Path | None) -> int | None:
     """Return the file format of a run's first checkpoint if that was 1 or 2, and None otherwise.
 

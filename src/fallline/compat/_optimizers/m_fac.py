@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from ...core.models.tensors import pytorch
-from ...descent.m_fac import RELATIVE_DAMPING, m_fac, window_size
+from ...descent.m_fac import m_fac, relative_damping, window_size
 from .native import NativeOptimizer, default_options, optax_order
 from .tensors import Group, State, local_gradient, local_shard, state_dtype, sum_over_parameters, zero_state
 
@@ -27,7 +27,8 @@ _EXTRA_DAMPINGS = (0, 16, 1024)
 class MFAC(NativeOptimizer):
     """`fallline.descent.m_fac`, whose options it takes. Each group has a window of its own.
 
-    A parameter without a gradient is not updated, and enters the window with zeros.
+    A parameter without a gradient is not updated, and enters the window with zeros. The default `lam` is set at the
+    first step, for the group's learning rate before any scheduler changed it.
     """
 
     def __init__(self, params: ParamsT, lr: float = 1e-3, momentum: float = 0.0, **options: float | None):
@@ -152,8 +153,12 @@ def _choose_damping(group: Group, group_state: State, squared_norm: Tensor) -> T
     """Return the damping λ: the user's, or a fraction of the squared norm of the first gradient that is not zero."""
     if group["lam"] is not None:
         return group["lam"]
+
+    # A scheduler that warms up keeps the full rate under one of the other two keys.
+    full_rate = max(float(group.get(key, 0)) for key in ("lr", "initial_lr", "max_lr"))
+    fraction = relative_damping(full_rate, sum(parameter.numel() for parameter in group["params"]))
     damping = group_state["lam"]
-    damping.copy_(torch.where(damping > 0, damping, RELATIVE_DAMPING * squared_norm))
+    damping.copy_(torch.where(damping > 0, damping, float(fraction) * squared_norm))
     return torch.where(damping > 0, damping, 1)  # while all gradients are zero, any positive number will do
 
 
